@@ -32,6 +32,15 @@ pub(crate) fn confirm(context: &mut Context, question: &str) -> Outcome {
     check_answer(&answer)
 }
 
+/// Like [`confirm`], for a change that a script may only make with `--yes`.
+pub(crate) fn require_yes(context: &mut Context, question: &str) -> Outcome {
+    if !can_ask() {
+        let message = "nothing was changed, because there is no terminal to confirm on";
+        return Err(Failure::usage(message).hint("add --yes to make these changes"));
+    }
+    confirm(context, question)
+}
+
 /// Reads one line, and leaves the lines after it to the shell that has started the command.
 fn read_answer(context: &mut Context, prompt: &str) -> Result<String, ReadlineError> {
     if let Some(editor) = &mut context.editor {

@@ -3,7 +3,7 @@
 
 use std::ffi::{OsStr, OsString};
 use std::fs::{self, File};
-use std::io::{self, Read};
+use std::io::{self, IsTerminal, Read};
 use std::path::{Path, PathBuf};
 use std::process;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -20,7 +20,7 @@ use tokio::time::Instant;
 
 use crate::cluster_options::ClusterOptions;
 use crate::failure::{Exit, Failure, Outcome};
-use crate::output::{Format, Output};
+use crate::output::{Format, Output, note};
 use crate::shell::LineEditor;
 use crate::system::{self, StopSignals};
 use crate::values::{duration, prefix_option};
@@ -79,6 +79,7 @@ pub(crate) struct Global {
     #[arg(
         long,
         global = true,
+        alias = "command-timeout",
         env = "RAFT_TIMEOUT",
         value_name = "TIME",
         default_value = "5s",
@@ -91,6 +92,8 @@ pub(crate) struct Global {
         short,
         long,
         global = true,
+        alias = "write-out",
+        short_alias = 'w',
         value_name = "FORMAT",
         default_value = "text"
     )]
@@ -98,6 +101,22 @@ pub(crate) struct Global {
 }
 
 impl Global {
+    /// Converts the URLs that `etcdctl` takes to addresses.
+    pub(crate) fn remove_schemes(&mut self) -> Outcome {
+        for endpoint in &mut self.endpoints {
+            let address = match endpoint.split_once("://") {
+                Some(("https", _)) if self.tls_dir.is_none() => {
+                    let failure = Failure::usage(format!("{endpoint} needs TLS"));
+                    return Err(failure.hint("add --tls-dir with ca.crt, tls.crt and tls.key"));
+                }
+                Some(("http" | "https", address)) => address.trim_end_matches('/'),
+                _ => continue,
+            };
+            *endpoint = address.to_owned();
+        }
+        Ok(())
+    }
+
     /// Includes those from variables, because a variable may have been set for only one command.
     fn cluster_options(&self) -> ClusterOptions {
         let mut options = ClusterOptions::default();
@@ -358,6 +377,9 @@ impl Context {
             return Err(Failure::usage(format!("{message}; {instead}")));
         }
 
+        if io::stdin().is_terminal() {
+            note("reading standard input; Ctrl-D ends it");
+        }
         let value = read_all(io::stdin().lock(), "standard input");
         // The time limit is for the cluster, not for the program that writes the value.
         self.restart_deadline();
@@ -382,6 +404,11 @@ fn read_all(source: impl Read, name: &str) -> Result<Bytes, Failure> {
     Ok(value.into())
 }
 
+/// The exit status of a process that a signal ended, as a shell reports it.
+pub(crate) fn status_of_signal(signal: i32) -> u8 {
+    u8::try_from(128 + signal).unwrap_or(u8::MAX)
+}
+
 /// Decides what a signal does.
 #[derive(Clone, Default)]
 pub(crate) struct Interrupt {
@@ -402,8 +429,11 @@ impl Interrupt {
                 let number = signals.next().await;
                 match interrupt.take() {
                     Some(catcher) => catcher.notify_one(),
-                    // The exit status with which a shell reports a process that a signal ended.
-                    None => process::exit(128 + number),
+                    None => {
+                        let status = status_of_signal(number);
+                        system::end_if_interrupted(status);
+                        process::exit(status.into());
+                    }
                 }
             }
         });

@@ -60,6 +60,15 @@ pub(crate) struct Record {
     pub(crate) lease: LeaseId,
 }
 
+/// What an input says about the keys that it covers.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(crate) struct Coverage {
+    /// The prefix of each export in the input.
+    pub(crate) prefixes: Vec<Bytes>,
+    /// Whether the input has the JSON of `range` or `delete`, which does not say what was selected.
+    pub(crate) has_list: bool,
+}
+
 /// The first line of an export, with its newline.
 pub(crate) fn header_line(revision: Revision, prefix: &[u8]) -> String {
     let prefix = bytes_json(prefix);
@@ -96,7 +105,7 @@ pub(crate) fn parse(
     source: impl Read,
     name: &str,
     mut accept: impl FnMut(Record) -> Outcome,
-) -> Result<Option<Bytes>, Failure> {
+) -> Result<Coverage, Failure> {
     let allowance = Cell::new(RECORD_BYTES_MAX);
     let mut source = BufReader::new(Limited {
         source,
@@ -109,8 +118,7 @@ pub(crate) fn parse(
         accept: &mut accept,
         allowance: &allowance,
         export_count: None,
-        exports: 0,
-        prefix: None,
+        coverage: Coverage::default(),
         failure: None,
     };
 
@@ -135,7 +143,7 @@ pub(crate) fn parse(
     if reader.export_count.is_some() {
         return Err(truncated(name, "the last line of the export is missing"));
     }
-    Ok(reader.prefix.filter(|_| reader.exports == 1))
+    Ok(reader.coverage)
 }
 
 /// Skips the mark with which some editors start UTF-8. Fails if the input is no such text at all.
@@ -226,9 +234,7 @@ struct Reader<'a> {
     allowance: &'a Cell<usize>,
     /// The number of records since the header, until the trailer comes.
     export_count: Option<u64>,
-    /// The number of headers, and the prefix of the last one.
-    exports: u64,
-    prefix: Option<Bytes>,
+    coverage: Coverage,
     /// Why `accept` has failed. The parser's error can only carry a text.
     failure: Option<Failure>,
 }
@@ -240,12 +246,13 @@ impl Reader<'_> {
         if let Some(JsonBytes(key)) = fields.key {
             self.record(record(key, fields.value, fields.lease)?)
         } else if let Some(format) = fields.format {
-            self.exports += 1;
-            self.prefix = fields.prefix.map(|JsonBytes(prefix)| prefix);
+            let prefix = fields.prefix.map(|JsonBytes(prefix)| prefix);
+            self.coverage.prefixes.push(prefix.unwrap_or_default());
             self.header(&format, fields.version)
         } else if fields.is_trailer {
             self.trailer(fields.count)
         } else if fields.is_list {
+            self.coverage.has_list = true;
             Ok(())
         } else if fields.is_error {
             Err("the command that wrote it has failed, and left its error".to_owned())

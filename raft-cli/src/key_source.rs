@@ -1,25 +1,24 @@
-//! Opens the keys that `import` and `diff` read: a file, or standard input.
+//! Opens the keys that `import` and `diff` read: a file, standard input, or a directory.
 
 use std::fs::File;
 use std::io::{self, IsTerminal};
 use std::path::Path;
 
-use bytes::Bytes;
-
 use crate::context::Context;
 use crate::failure::{Failure, Outcome};
-use crate::key_file::{Record, parse};
-use crate::progress;
+use crate::key_file::{Coverage, Record, parse};
+use crate::{key_directory, progress};
 
-/// Reads a file to its end, or standard input for `-`, and passes each record to `accept`.
+/// Reads a file to its end, or standard input for `-`, and passes each record to `accept`. The
+/// keys of a directory begin with `prefix`.
 ///
-/// Only success shows that the input is complete. So `accept` must not do anything final. If the
-/// input has exactly one export, the result is its prefix.
+/// Only success shows that the input is complete. So `accept` must not do anything final.
 pub(crate) fn read(
     context: &Context,
     path: &Path,
+    prefix: &[u8],
     accept: impl FnMut(Record) -> Outcome,
-) -> Result<Option<Bytes>, Failure> {
+) -> Result<Coverage, Failure> {
     context.check_input(path)?;
     if path == Path::new("-") {
         if io::stdin().is_terminal() {
@@ -28,6 +27,11 @@ pub(crate) fn read(
         }
         // No bar, because an `export` at the other end of the pipe shows its own.
         return parse(io::stdin().lock(), "standard input", accept);
+    }
+
+    if path.is_dir() {
+        key_directory::read(path, prefix, accept)?;
+        return Ok(Coverage::default());
     }
 
     let name = path.display().to_string();

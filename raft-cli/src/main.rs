@@ -4,16 +4,17 @@
 //!
 //! - `main` parses the command line, connects, runs the command and reports its failure.
 //! - `shell` reads commands from a prompt or a pipe.
-//! - `command_line` is the parser, with hints for common mistakes.
+//! - `command_line` is the parser, with the layout of the help and hints for common mistakes.
 //! - `commands` has one file for each command.
 //! - `confirm` asks the user a question at a terminal.
 //! - `key_source` opens what `import` and `diff` read.
-//! - `key_file` is its format, which `export` writes.
+//! - `key_file` is the format that `export` writes, and `key_directory` has a file for each key.
 //! - `context` is what all commands share: the client, the deadline, the output and Ctrl-C.
 //! - `many_keys` divides long reads and large transactions.
 //! - `spool` keeps a list that may not fit into memory.
 //! - `values` parses arguments that several commands have.
 //! - `failure` has the exit statuses and error messages.
+//! - `review` shows a person how a value has changed.
 //! - `output` is standard output, as text or as JSON.
 //! - `cluster_options` completes the commands in advice.
 //! - `system` is what depends on the operating system.
@@ -25,11 +26,13 @@ mod commands;
 mod confirm;
 mod context;
 mod failure;
+mod key_directory;
 mod key_file;
 mod key_source;
 mod many_keys;
 mod output;
 mod progress;
+mod review;
 mod shell;
 mod spool;
 mod system;
@@ -63,10 +66,27 @@ fn run_program() -> ExitCode {
     }
 
     let words: Vec<OsString> = std::env::args_os().collect();
-    let Cli { global, command } = match parse(&words) {
+    let cli = match parse(&words) {
         Ok(cli) => cli,
         Err(error) => return report_usage(&error),
     };
+
+    // At its prompt, the shell handles Ctrl-C and goes on.
+    let is_shell = matches!(cli.command, Command::Shell);
+    let status = execute(cli);
+    if !is_shell {
+        system::end_if_interrupted(status);
+    }
+    ExitCode::from(status)
+}
+
+/// Connects, runs the command and reports its failure. Returns the exit status.
+fn execute(
+    Cli {
+        mut global,
+        command,
+    }: Cli,
+) -> u8 {
     let mut output = Output::new(global.output);
 
     // These commands need no cluster, so nothing is started for them.
@@ -109,7 +129,7 @@ fn run_program() -> ExitCode {
 
     // The client starts its tasks in the current runtime.
     let guard = runtime.enter();
-    let client = match client_for(&command, &global) {
+    let client = match client_for(&command, &mut global) {
         Ok(client) => client,
         Err(failure) => return finish(Err(failure), &mut output),
     };
@@ -124,13 +144,15 @@ fn run_program() -> ExitCode {
 
     let result = run(&runtime, &mut context, command);
     runtime.block_on(context.close());
-    let code = finish(result, &mut context.output);
+    let status = finish(result, &mut context.output);
     // Dropping the runtime would wait for blocked tasks.
     runtime.shutdown_background();
-    code
+    status
 }
 
-fn client_for(command: &Command, global: &Global) -> Result<Client, Failure> {
+fn client_for(command: &Command, global: &mut Global) -> Result<Client, Failure> {
+    global.remove_schemes()?;
+
     // This command sends no request, so a wrong certificate or token must not stop it.
     if let Command::Shared(ShellCommand::Snapshot(SnapshotCommand::Verify { .. })) = command {
         return Ok(Client::connect(&global.endpoints, Options::default())?);
@@ -167,7 +189,7 @@ fn handles_interrupts(command: &Command) -> bool {
         // They say how far they have come.
         Command::Shared(ShellCommand::Import(_) | ShellCommand::Revert(_)) => true,
         // These commands have handlers of their own.
-        Command::Lock(_) => false,
+        Command::Lock(args) if !args.release => false,
         Command::Shared(ShellCommand::Elect(args)) if !args.observe => false,
         // The kernel does not end process 1 of a container by a signal that has no handler.
         _ => std::process::id() == 1,
@@ -196,6 +218,8 @@ fn report_usage(error: &clap::Error) -> ExitCode {
 
 /// Whether a command line that cannot be parsed asks for JSON.
 fn wants_json(arguments: impl Iterator<Item = OsString>) -> bool {
+    const OPTIONS: [&str; 4] = ["-o", "--output", "-w", "--write-out"];
+
     let mut is_format = false;
     // After `--`, everything is a value.
     for argument in arguments.take_while(|argument| argument != "--") {
@@ -203,39 +227,38 @@ fn wants_json(arguments: impl Iterator<Item = OsString>) -> bool {
             is_format = false;
             continue;
         };
-        if is_format && argument == "json"
-            || ["--output=json", "-ojson", "-o=json"].contains(&argument)
-        {
+        let attached = OPTIONS
+            .iter()
+            .find_map(|option| argument.strip_prefix(option));
+        if is_format && argument == "json" || matches!(attached, Some("json" | "=json")) {
             return true;
         }
-        is_format = argument == "-o" || argument == "--output";
+        is_format = OPTIONS.contains(&argument);
     }
     false
 }
 
 /// Reports a failure. Returns the exit status of the process.
-fn finish(result: Result<u8, Failure>, output: &mut Output) -> ExitCode {
+fn finish(result: Result<u8, Failure>, output: &mut Output) -> u8 {
     let failure = match result {
-        Ok(status) => return ExitCode::from(status),
+        Ok(status) => return status,
         Err(failure) => failure,
     };
     if failure.is_broken_pipe() {
-        return ExitCode::SUCCESS;
+        return Exit::Done as u8;
     }
 
     match failure.print(output) {
-        Ok(()) => ExitCode::from(failure.exit as u8),
+        Ok(()) => failure.exit as u8,
         // The reader has gone, so only the exit status can still tell the result.
-        Err(error) if error.kind() == io::ErrorKind::BrokenPipe => {
-            ExitCode::from(failure.exit as u8)
-        }
+        Err(error) if error.kind() == io::ErrorKind::BrokenPipe => failure.exit as u8,
         Err(error) => {
             // Do not print the same message twice.
             let message = Failure::from(error).message;
             if message != failure.message {
                 let _ = writeln!(io::stderr(), "error: {message}");
             }
-            ExitCode::from(Exit::Other as u8)
+            Exit::Other as u8
         }
     }
 }

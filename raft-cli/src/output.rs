@@ -6,13 +6,14 @@
 use std::borrow::Cow;
 use std::fmt;
 use std::io::{self, BufWriter, IsTerminal, Stdout, Write};
+use std::pin::pin;
 use std::time::Duration;
 
 use base64::prelude::{BASE64_STANDARD, Engine};
 use clap::ValueEnum;
 use raft_kv_api::{KeyValue, escape, escape_json};
 use serde_json::{Value, json};
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 use crate::cluster_options::ClusterOptions;
 use crate::system;
@@ -20,11 +21,16 @@ use crate::values::format_lease_id;
 
 /// How often to check whether somebody still reads standard output.
 const READER_CHECK_INTERVAL: Duration = Duration::from_millis(100);
+/// How long a command may wait at a terminal before it says what for.
+pub(crate) const SILENT_WAIT_MAX: Duration = Duration::from_secs(1);
+/// The most bytes of a value in a list for a person.
+pub(crate) const SHOWN_BYTES: usize = 60;
 
 /// The values of `--output`.
 // With doc comments on the variants, the help of every command would be three times as long.
 #[derive(ValueEnum, Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Format {
+    #[value(aliases = ["simple", "table"])]
     Text,
     Json,
 }
@@ -33,6 +39,8 @@ pub(crate) enum Format {
 pub(crate) struct Output {
     format: Format,
     is_terminal: bool,
+    /// Whether control characters become `\xNN`.
+    escapes: bool,
     out: BufWriter<Stdout>,
     /// What the commands in advice need. The shell needs none.
     pub(crate) cluster_options: ClusterOptions,
@@ -40,9 +48,11 @@ pub(crate) struct Output {
 
 impl Output {
     pub(crate) fn new(format: Format) -> Output {
+        let is_terminal = io::stdout().is_terminal();
         Output {
             format,
-            is_terminal: io::stdout().is_terminal(),
+            is_terminal,
+            escapes: is_terminal,
             out: BufWriter::with_capacity(64 << 10, io::stdout()),
             cluster_options: ClusterOptions::default(),
         }
@@ -54,6 +64,14 @@ impl Output {
 
     pub(crate) fn is_terminal(&self) -> bool {
         self.is_terminal
+    }
+
+    /// Prints as at a terminal, even to a pipe. This is for output that people read in a log.
+    pub(crate) fn escaped<T>(&mut self, print: impl FnOnce(&mut Output) -> T) -> T {
+        self.escapes = true;
+        let printed = print(self);
+        self.escapes = self.is_terminal;
+        printed
     }
 
     /// Prepares a line for printing that may advise commands.
@@ -71,7 +89,7 @@ impl Output {
         let text = text.as_ref();
         // Pipes and files get the exact bytes. Only a terminal would act on escape sequences in
         // them.
-        if !self.is_terminal {
+        if !self.escapes {
             return self.raw(text);
         }
 
@@ -101,7 +119,7 @@ impl Output {
             if number > 0 {
                 self.raw(b"\t")?;
             }
-            if self.is_terminal {
+            if self.escapes {
                 self.raw(escape(field).as_bytes())?;
             } else {
                 self.raw(field)?;
@@ -153,17 +171,39 @@ pub(crate) fn note(text: impl fmt::Display) {
     let _ = writeln!(io::stderr(), "note: {}", printable(&text.to_string()));
 }
 
+/// Like [`note`], for what only a person at a terminal needs to know.
+pub(crate) fn note_at_terminal(text: impl fmt::Display) {
+    if io::stderr().is_terminal() {
+        note(text);
+    }
+}
+
+/// Waits for `work`. If that takes a while, tells a person at a terminal what the command waits for.
+pub(crate) async fn waiting_for<T>(what: impl fmt::Display, work: impl Future<Output = T>) -> T {
+    let mut work = pin!(work);
+    if let Ok(done) = timeout(SILENT_WAIT_MAX, &mut work).await {
+        return done;
+    }
+
+    note_at_terminal(format_args!("waiting for {what}"));
+    work.await
+}
+
 /// The start of a long value, with an ellipsis.
 pub(crate) fn shortened(value: &[u8]) -> Cow<'_, [u8]> {
-    const SHOWN_BYTES: usize = 60;
-    if value.len() <= SHOWN_BYTES {
+    shortened_to(SHOWN_BYTES, value)
+}
+
+/// At most `max` bytes from the start of a value, with an ellipsis if there are more.
+pub(crate) fn shortened_to(max: usize, value: &[u8]) -> Cow<'_, [u8]> {
+    if value.len() <= max {
         return value.into();
     }
 
     // A cut within a character of UTF-8 would show its bytes as numbers.
     let starts_character = |at: &usize| value.get(*at).is_some_and(|byte| byte & 0xc0 != 0x80);
-    let end = (SHOWN_BYTES - 3..=SHOWN_BYTES).rfind(starts_character);
-    let (start, _) = value.split_at(end.unwrap_or(SHOWN_BYTES));
+    let end = (max - 3..=max).rfind(starts_character);
+    let (start, _) = value.split_at(end.unwrap_or(max));
     [start, "…".as_bytes()].concat().into()
 }
 

@@ -9,6 +9,7 @@ use clap::Args;
 use clap::builder::{OsStringValueParser, TypedValueParser};
 use raft_kv_client::api::{KeyRange, LeaseId, Revision, TTL_MS_MAX, TTL_MS_MIN, Token};
 use raft_kv_command_line::quoting::{option, quote};
+use time::OffsetDateTime;
 
 use crate::failure::Failure;
 use crate::output::{DisplayKey, note};
@@ -36,6 +37,21 @@ pub(crate) fn optional_prefix() -> impl TypedValueParser<Value = OsString> {
             Ok(prefix)
         }
     })
+}
+
+/// Fails if a prefix ends within a word. With `app`, a command would also take the keys of
+/// `app-dev/`, and the file `port` would become the key `appport`.
+pub(crate) fn check_whole_prefix(prefix: &[u8]) -> Result<(), Failure> {
+    if prefix.last().is_none_or(u8::is_ascii_punctuation) {
+        return Ok(());
+    }
+
+    let message = format!(
+        "the prefix {} does not end with a separator",
+        DisplayKey(prefix)
+    );
+    let option = prefix_option(&[prefix, b"/"].concat());
+    Err(Failure::usage(message).hint(format!("use {option}")))
 }
 
 /// Parses a revision.
@@ -95,39 +111,35 @@ pub(crate) fn format_lease_id(id: LeaseId) -> String {
     format!("{id:x}")
 }
 
-/// Parses a number with a unit: ms, s, m, h or d.
+/// Parses a duration that is longer than zero.
 pub(crate) fn duration(text: &str) -> Result<Duration, String> {
-    const FORM: &str = "expected a number and a unit, such as 500ms, 5s, 1m, 1h or 2d";
-    let digits = text
-        .find(|c: char| !c.is_ascii_digit())
-        .unwrap_or(text.len());
-    let (number, unit) = text.split_at(digits);
-    let number: u64 = number.parse().map_err(|_| FORM.to_owned())?;
-
-    let millis = match unit {
-        "ms" => Some(number),
-        "s" => number.checked_mul(1000),
-        "m" => number.checked_mul(60_000),
-        "h" => number.checked_mul(3_600_000),
-        "d" => number.checked_mul(86_400_000),
-        _ => return Err(FORM.to_owned()),
-    };
-
-    match millis {
-        Some(0) => Err("must be longer than zero".to_owned()),
-        // A duration can become the time to live of a lease, so it has that limit.
-        Some(millis) if millis <= TTL_MS_MAX => Ok(Duration::from_millis(millis)),
-        _ => Err(format!("must be at most {}d", TTL_MS_MAX / 86_400_000)),
+    let time = raft_kv_command_line::duration::parse(text)?;
+    if time.is_zero() {
+        return Err("must be longer than zero".to_owned());
     }
+    // A duration can become the time to live of a lease, so it has that limit.
+    if time > Duration::from_millis(TTL_MS_MAX) {
+        return Err(format!("must be at most {}d", TTL_MS_MAX / 86_400_000));
+    }
+    Ok(time)
 }
 
-/// Parses the time to live of a lease.
+/// Parses the time to live of a lease. As in `etcdctl`, a number without a unit means seconds.
 pub(crate) fn ttl(text: &str) -> Result<Duration, String> {
-    let ttl = duration(text)?;
+    let ttl = match text.parse::<u64>() {
+        Ok(seconds) => duration(&format!("{seconds}s"))?,
+        Err(_) => duration(text)?,
+    };
     if ttl.as_millis() < u128::from(TTL_MS_MIN) {
         return Err(format!("must be at least {}s", TTL_MS_MIN / 1000));
     }
     Ok(ttl)
+}
+
+/// Formats a time as in RFC 3339, to the second.
+pub(crate) fn format_time(time: OffsetDateTime) -> String {
+    let (hour, minute, second) = time.to_hms();
+    format!("{}T{hour:02}:{minute:02}:{second:02}Z", time.date())
 }
 
 /// The keys from `from` up to `to`, exclusive. Without `to`, all keys from `from`.
@@ -238,8 +250,6 @@ mod tests {
             "5",
             "s",
             "-1s",
-            "1.5s",
-            "5 s",
             "0s",
             "99999999999h",
             "367d",

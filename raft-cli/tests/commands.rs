@@ -96,9 +96,10 @@ fn keys_and_values_do_not_control_the_terminal() {
     let key = r"job/\x1b[2J\x0a";
     let line = r"\x1b]0;a\x07\x09b\x0ac\xc2\x9bm";
     let value = "\\x1b]0;a\\x07\tb\r\nc\\xc2\\x9bm";
-    let escaped =
-        format!("{key}\r\n{key}\t{line}\r\n{value}\r\n2\t{line}\r\n2\tput\t{key}\t{line}\r\n");
+    let escaped = format!("{key}\r\n{key}\t{line}\r\n{value}\r\n2\t{line}\r\n");
     assert!(shown.starts_with(&escaped), "{shown:?}");
+    let diff = format!("2\tput\t{key}\r\n--- /dev/null\r\n+++ {key}\r\n");
+    assert!(shown.contains(&diff), "{shown:?}");
 }
 
 /// The two values together do not fit into one reply.

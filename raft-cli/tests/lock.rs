@@ -1,6 +1,7 @@
 //! `lock` and `elect` against a fake cluster: output, exit statuses, signals and the queue.
 
 use std::io::{BufRead, BufReader, Read};
+use std::os::unix::process::ExitStatusExt;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
@@ -73,7 +74,9 @@ impl Holder {
         let mut text = String::new();
         let mut stderr = self.process.stderr.take().unwrap();
         stderr.read_to_string(&mut text).unwrap();
-        (status.code().unwrap(), text)
+        // A shell reports the same number.
+        let signaled = status.signal().map(|signal| 128 + signal);
+        (status.code().or(signaled).unwrap(), text)
     }
 
     fn ends_without_its_lock(&mut self) {
@@ -232,7 +235,7 @@ fn a_client_that_gives_up_names_the_holder() {
     let holder = queued(&world, "job").remove(0);
     let holder = String::from_utf8(holder.value.to_vec()).unwrap();
     assert!(
-        holder.ends_with(&format!(":{}", held.process.id())),
+        holder.contains(&format!(":{} (", held.process.id())),
         "{holder}"
     );
     let taken = format!("error: the lock is held by {holder}, with token {token}\n");
@@ -455,7 +458,7 @@ fn a_silent_cluster_ends_the_command_in_time() {
 fn a_command_can_read_from_the_terminal() {
     let world = World::new(1);
     let line = format!(
-        "{} lock job -- sh -c 'read word; echo got $word; kill -INT $$'; echo ended with $?; read word; echo then $word",
+        "{} lock job -- sh -c 'read word; echo got $word; kill -TERM $$'; echo ended with $?; read word; echo then $word",
         quoted_program()
     );
     let mut script = hermetic_command("script");
@@ -476,7 +479,7 @@ fn a_command_can_read_from_the_terminal() {
     stdout.read_to_string(&mut message).unwrap();
     assert_eq!(status, 0, "{message:?}");
     assert!(
-        message.contains("got one\r\nended with 130\r\nthen two\r\n"),
+        message.contains("got one\r\nended with 143\r\nthen two\r\n"),
         "{message:?}"
     );
 }

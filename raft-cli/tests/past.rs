@@ -482,7 +482,7 @@ fn a_large_revert_does_not_start_without_the_right_to_finish() {
 
     world.cluster.set_user("web");
     let refused = cli(&world, &format!("revert --prefix app/ --to {good} --yes"));
-    refused.exits(9).says("user allow web 'w:app/*'");
+    refused.exits(9).says("user allow web 'rw:app/*'");
     assert_eq!(revision(&world), good + 1);
     cli(&world, "history --all").fails(9);
 }

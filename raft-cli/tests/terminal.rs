@@ -22,9 +22,17 @@ struct Terminal {
 
 impl Terminal {
     fn start(world: &World, arguments: &str) -> Terminal {
+        Terminal::run(world, &format!("exec {} {arguments}", quoted_program()))
+    }
+
+    /// Runs a line of Bash, with the default action for each signal.
+    fn run(world: &World, line: &str) -> Terminal {
         let home = tempfile::tempdir().unwrap();
         let screen = std::fs::File::create(home.path().join("screen")).unwrap();
-        let line = format!("exec {} {arguments}", quoted_program());
+        let line = format!(
+            "exec env --default-signal bash -c {}",
+            shell_words::quote(line)
+        );
 
         let mut script = hermetic_command("script");
         script
@@ -183,4 +191,73 @@ fn a_question_loses_no_line_that_is_typed_ahead() {
     terminal.shows("raft> ").types("delete --all\rput c 3\r");
     terminal.shows(r#"the answer was "put c 3""#);
     world.cli(&["ls"]).ok("b\n");
+}
+
+#[test]
+#[ignore = "needs script"]
+fn a_changed_line_appears_in_a_unified_diff() {
+    let world = World::new(1);
+    for port in [8080, 9090] {
+        let text = format!("{}port {port}\n", "# a comment\n".repeat(20));
+        world.cli(&["put", "conf", &text]).exits(0);
+    }
+
+    for line in [
+        "diff conf --from 2",
+        "history conf --from 3",
+        "watch conf --rev 3",
+    ] {
+        Terminal::start(&world, line)
+            .shows("@@ -18,4 +18,4 @@")
+            .shows("-port 8080\r\n+port 9090");
+    }
+    Terminal::start(&world, "revert conf --to 2")
+        .shows("-port 9090\r\n+port 8080")
+        .shows("[y/N]");
+
+    let piped = world.cli(&["diff", "conf", "--from", "2"]).out;
+    assert!(piped.starts_with("change\tconf\t# a comment\n"), "{piped}");
+}
+
+#[test]
+#[ignore = "needs script"]
+fn a_waiting_lock_names_its_holder_and_a_nested_one_its_deadlock() {
+    let world = World::new(1);
+    let nested = format!("lock job -- {} lock job -- true", quoted_program());
+    Terminal::start(&world, &nested)
+        .shows("waiting for job: the lock is held by")
+        .shows("locks are not reentrant");
+}
+
+#[test]
+#[ignore = "needs script"]
+fn ctrl_c_stops_the_script_around_a_lock() {
+    let world = World::new(1);
+    let lease = world.cli(&["lease", "grant", "1h"]).out;
+    world
+        .cli(&["lock", "taken", "--lease", lease.trim()])
+        .exits(0);
+
+    for (arguments, typed, shown) in [
+        ("job -- sh -c 'echo runs; exec sleep 600'", "", "runs"),
+        (
+            "job -- sh -c 'trap \"exit 1\" INT; echo runs; while sleep 0.01; do :; done'",
+            "",
+            "runs",
+        ),
+        // A command that reads gets the terminal, and so the signal, for itself.
+        (
+            "job -- sh -c 'read word; echo got $word; exec sleep 600'",
+            "it\r",
+            "got it",
+        ),
+        ("job", "", "holding job"),
+        ("taken -- true", "", "waiting for taken"),
+    ] {
+        let line = format!("{} lock {arguments}; exit 0", quoted_program());
+        let mut terminal = Terminal::run(&world, &line);
+        terminal.types(typed).shows(shown).types("\x03");
+        assert_eq!(terminal.status(), 130, "{arguments}");
+        world.cli(&["range", "--count"]).ok("1\n");
+    }
 }

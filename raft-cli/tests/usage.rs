@@ -41,12 +41,20 @@ fn wrong_usage_exits_with_2_and_one_error() {
         &["get", "a", "--rev", "0"],
         &["watch", "a", "b", "--prefix"],
         &["watch", "a", "--count", "0"],
-        &["lease", "grant", "30"],
+        &["lease", "grant", "0"],
         &["elect", "e"],
         &["compact"],
         &["lock"],
         &["lock", "a", "--try", "--wait", "1s"],
         &["lock", "a", "--ttl", "900ms"],
+        &["lock", "a", "--limit", "0"],
+        &["lock", "a", "--limit", "201"],
+        &["lock", "a", "--release"],
+        &["lock", "a", "--lease", "1", "--ttl", "5s"],
+        &["lock", "a", "--lease", "1", "--", "true"],
+        &["import", "--sync"],
+        &["import", "--yes"],
+        &["watch", "a", "--batch"],
         &["lock", "a", "true"],
         &["lock", "a", "--"],
         &["elect", "a", "v", "--"],
@@ -179,7 +187,6 @@ fn help_lists_all_commands() {
         "range",
         "ls",
         "delete",
-        "cas",
         "txn",
         "watch",
         "lease",
@@ -212,6 +219,18 @@ fn help_lists_all_commands() {
     }
     let completions = alone(&["completions", "bash"]);
     assert!(completions.out.contains("raft-cli"), "{}", completions.err);
+}
+
+#[test]
+fn only_the_first_page_of_the_help_has_the_global_options() {
+    let first = alone(&["--help"]).out;
+    assert!(first.contains("\nLocks and leases:\n  lock ") && first.contains("--tls-dir <DIR>"));
+
+    for line in ["put --help", "help lease grant", "member add -h"] {
+        let page = alone(&words(line)).out;
+        assert!(!page.contains("--tls-dir <DIR>"), "{page}");
+        assert!(page.contains("explains the global options"), "{page}");
+    }
 }
 
 #[test]

@@ -30,6 +30,30 @@ fn the_command_gets_each_change_and_the_cluster() {
 }
 
 #[test]
+fn a_batch_has_all_changes_of_a_revision() {
+    let world = World::new(1);
+    world
+        .shell(
+            &[],
+            "put a1 1\nput a2 2\ndelete --prefix a\nput a3 3\nput a4 4",
+        )
+        .exits(0);
+    let batches = |options: &str, script: &str| {
+        let line = format!("watch --prefix a --batch {options} -- sh -c");
+        world.run(command().args(words(&line)).arg(script), "")
+    };
+
+    let count = "echo $RAFT_WATCH_REVISION $(wc -l)";
+    batches("--rev 3 --count 3", count).ok("3 1\n4 2\n5 1\n");
+    batches("--initial --count 1", count).ok("6 2\n");
+    assert_eq!(
+        batches("--rev 4 --count 1", "cat").json()[1]["type"],
+        "delete"
+    );
+    batches("--rev 4", "false").fails(1).says("--batch --rev 4");
+}
+
+#[test]
 fn the_command_may_read_or_ignore_a_large_value() {
     let world = World::new(1);
     let value = "\0x".repeat(500_000);

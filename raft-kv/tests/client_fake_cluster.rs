@@ -1,7 +1,9 @@
 //! The client library against a fake cluster, with real sockets and scripted faults.
 
 mod coordination;
+mod detached;
 mod range;
+mod semaphore;
 mod shared_lease;
 mod watch;
 

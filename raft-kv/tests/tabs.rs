@@ -218,7 +218,7 @@ async fn a_lock_has_its_holder_and_its_queue_in_the_order_of_arrival() {
         .unwrap();
 
     // Its key is not the last one in byte order, but it arrives last.
-    let key = lock_queue::key(b"jobs/nightly", early.id());
+    let key = lock_queue::key(b"jobs/nightly", 1, early.id());
     client.put(key, "host-b").lease(early.id()).await.unwrap();
     client
         .put("services/web", "up")
@@ -235,6 +235,22 @@ async fn a_lock_has_its_holder_and_its_queue_in_the_order_of_arrival() {
     lock.release().await.unwrap();
     let expected = format!("jobs/nightly ● holds it {waiter}");
     until(async || rows(&store.page("/locks")) == expected).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_semaphore_shows_all_its_holders() {
+    let store = Store::with_keys(["other"]).await;
+    let client = &store.client;
+    let lease = client.grant(Duration::from_secs(600)).await.unwrap();
+    for number in 0..8 {
+        let key = lock_queue::numbered_key(b"reboot", 7, lease.id(), number);
+        client.put(key, "").lease(lease.id()).await.unwrap();
+    }
+
+    let rows = rows(&store.page("/locks"));
+    assert!(rows.starts_with("reboot ● holds 1 of 7"), "{rows}");
+    assert_eq!(rows.matches("● holds").count(), 7);
+    assert_eq!(rows.matches("waits, no. 1").count(), 1);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

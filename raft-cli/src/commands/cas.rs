@@ -16,7 +16,11 @@ use crate::values::{LockCondition, name};
 /// If the key has a different value, print that value and exit with status 4. A successful swap
 /// detaches the key from its lease.
 #[derive(Args, Debug)]
-#[command(after_help = "Example:\n  raft-cli cas owner nobody alice")]
+// `put --if-value` does the same. This command stays for existing scripts.
+#[command(
+    hide = true,
+    after_help = "Example:\n  raft-cli cas owner nobody alice"
+)]
 pub(crate) struct CasArgs {
     /// Key
     #[arg(value_parser = name())]

@@ -13,7 +13,7 @@ use tokio::time::{Instant, sleep};
 use super::status::{no_answer, overview};
 use crate::context::{Context, RETRY_INTERVAL};
 use crate::failure::{Exit, Failure, Outcome};
-use crate::output::printable;
+use crate::output::{printable, waiting_for};
 use crate::values::duration;
 
 const WAIT: Duration = Duration::from_secs(60);
@@ -71,7 +71,7 @@ pub(super) async fn check_files(context: &mut Context, args: &FileArgs) -> Outco
         return Err(failure.hint("see `raft-cli member list`"));
     }
 
-    let mut nodes = checks.join_all().await;
+    let mut nodes = waiting_for("the nodes to scrub their files", checks.join_all()).await;
     nodes.sort_by_key(|node| node.id);
     if let Some(denial) = nodes.iter().find_map(Checked::denial) {
         return Err(Failure::refused(denial));

@@ -43,7 +43,7 @@ pub(crate) struct ElectArgs {
     #[arg(required_unless_present = "observe", allow_negative_numbers = true)]
     value: Option<OsString>,
     /// Print the current leader and each new one: token and value, or - if there is none
-    #[arg(long, conflicts_with_all = ["value", "ttl", "try_once", "wait", "command"])]
+    #[arg(long, alias = "listen", short_alias = 'l', conflicts_with_all = ["value", "ttl", "try_once", "wait", "command"])]
     pub(crate) observe: bool,
     /// Print only the current leader; exit with status 3 if there is none
     #[arg(long, requires = "observe", conflicts_with = "value")]
@@ -54,10 +54,13 @@ pub(crate) struct ElectArgs {
 
 /// Leads an election.
 pub(crate) async fn elect(context: &mut Context, args: ElectArgs) -> ExitResult {
-    let ElectArgs {
-        name, value, hold, ..
-    } = args;
-    Request { name, value, hold }.run(context).await
+    let request = Request {
+        name: args.name,
+        value: args.value,
+        limit: 1,
+        hold: args.hold,
+    };
+    request.run(context).await
 }
 
 /// `elect --observe`: prints the current leader of an election, and each new one.

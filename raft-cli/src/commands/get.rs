@@ -1,19 +1,18 @@
 //! `get`.
 
-use std::ffi::OsString;
-
-use bytes::Bytes;
 use clap::Args;
 use raft_kv_client::api::KeyRange;
 use serde_json::json;
 
-use super::range::{ListOptions, list};
+use super::range::{RangeArgs, list};
 use crate::context::Context;
 use crate::failure::{Exit, Failure, Outcome};
 use crate::output::{DisplayKey, add, bytes_json, kv_json};
-use crate::values::{name, no_match_hint, revision};
+use crate::values::no_match_hint;
 
 /// Print the value of a key
+///
+/// With END, --prefix or another option for lists, print one line per key, as `range` does.
 #[derive(Args, Debug)]
 #[command(after_help = "\
 Example:
@@ -21,39 +20,33 @@ Example:
   raft-cli get -n config > config.toml               save the exact bytes
   raft-cli get --prefix app/                         several keys, with their values")]
 pub(crate) struct GetArgs {
-    /// Key
-    #[arg(value_parser = name(), required_unless_present = "prefix")]
-    pub(crate) key: Option<OsString>,
-    /// List the keys that start with PREFIX and their values, as `range` does
-    #[arg(long, value_name = "PREFIX", conflicts_with_all = ["key", "no_newline"])]
-    prefix: Option<OsString>,
+    #[command(flatten)]
+    pub(crate) range: RangeArgs,
     /// Print no newline after the value
-    #[arg(short, long)]
+    #[arg(short, long, conflicts_with_all = ["end", "prefix", "from", "limit", "keys_only", "count", "reverse"])]
     no_newline: bool,
-    /// Read the data as it was at this revision
-    #[arg(long, value_name = "REVISION", value_parser = revision)]
-    rev: Option<u64>,
-    /// Allow a stale (serializable) read from any node, which needs no leader
-    #[arg(long)]
-    stale: bool,
 }
 
 pub(super) async fn get(context: &mut Context, args: GetArgs) -> Outcome {
     if args.no_newline && context.output.is_json() {
         return Err(Failure::usage("--no-newline has no effect on JSON"));
     }
-    if let Some(prefix) = args.prefix {
-        let keys = KeyRange::Prefix(prefix.into_encoded_bytes().into());
-        list(context, keys, &ListOptions::values(args.rev, args.stale)).await?;
-        return Ok(());
+
+    if args.range.selects_all() {
+        return Err(Failure::usage("KEY is missing").hint("`raft-cli range` lists every key"));
     }
 
-    let key = Bytes::from(args.key.unwrap_or_default().into_encoded_bytes());
+    let options = &args.range.options;
+    let key = match args.range.keys()? {
+        KeyRange::Key(key) if !options.asks_for_list() => key,
+        keys => return list(context, keys, options).await.map(drop),
+    };
+
     let mut get = context.client().get(key.clone());
-    if args.stale {
+    if options.stale {
         get = get.stale();
     }
-    if let Some(revision) = args.rev {
+    if let Some(revision) = options.rev {
         get = get.at(revision);
     }
     let found = get.await?;

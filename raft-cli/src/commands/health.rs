@@ -15,6 +15,7 @@ use tokio::time::{Instant, sleep};
 use super::status::{SPLIT_BRAIN_HINT, no_answer, overview_until};
 use crate::context::{Context, RETRY_INTERVAL};
 use crate::failure::{Exit, FORMING_HINT, Failure, Outcome};
+use crate::output::waiting_for;
 use crate::values::duration;
 
 /// How long `--all` waits without `--wait`. Even a healthy member may lack the newest entries for a
@@ -55,6 +56,10 @@ struct Report {
 }
 
 pub(super) async fn health(context: &mut Context, args: &HealthArgs) -> Outcome {
+    waiting_for("a healthy cluster", check_until_healthy(context, args)).await
+}
+
+async fn check_until_healthy(context: &mut Context, args: &HealthArgs) -> Outcome {
     // With `--all`: the commit index at the first check. Each member has to apply all entries up to
     // there.
     let mut committed = None;

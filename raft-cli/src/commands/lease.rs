@@ -25,7 +25,7 @@ Example:
 pub(crate) enum LeaseCommand {
     /// Create a lease, and print its id
     Grant {
-        /// Time to live (TTL), from 1s to 366d, such as 30s
+        /// Time to live (TTL), from 1s to 366d, such as 30s; a plain number means seconds
         #[arg(value_parser = ttl)]
         ttl: Duration,
     },
@@ -48,6 +48,7 @@ pub(crate) enum LeaseCommand {
         id: LeaseId,
     },
     /// Show a lease and its keys
+    #[command(alias = "timetolive")]
     Show {
         /// Lease id, as printed by `lease grant` or after the last slash of a lock's key
         #[arg(value_parser = lease_id)]

@@ -9,7 +9,7 @@ use std::ffi::{OsStr, OsString};
 use bytes::Bytes;
 use clap::Args;
 use futures_util::{StreamExt, TryStreamExt, stream};
-use raft_kv_api::{KeyRange, KeyValue, Query, counted, escape};
+use raft_kv_api::{KeyRange, KeyValue, counted, escape};
 use raft_kv_client::Client;
 use raft_kv_client::raw::{self, lock_queue};
 use raft_kv_command_line::quoting::{option, quote};
@@ -17,18 +17,20 @@ use serde_json::{Value, json};
 
 use crate::context::Context;
 use crate::failure::{Failure, Outcome};
-use crate::output::{DisplayKey, bytes_json, note, shortened, table};
+use crate::output::{DisplayKey, bytes_json, note, shortened_to, table};
 use crate::values::{format_lease_id, name};
 
 /// The most queues that are read at the same time.
 const READS_MAX: usize = 256;
 /// The most clients of one lock that are listed. The others are only counted.
-const QUEUE_SHOWN_MAX: u64 = 1000;
+const QUEUE_SHOWN_MAX: usize = 1000;
+/// The most bytes of a value in the table. That is enough for a long host name, a user and a time.
+const VALUE_SHOWN_BYTES: usize = 150;
 
 /// List locks and elections, with their holders and queues
 ///
-/// Print the holder of each lock, then the waiting clients in the order in which they will get it.
-/// VALUE is the host and process of a `raft-cli lock`, or what a candidate of an election
+/// Print the holders of each lock, then the waiting clients in the order in which they will get it.
+/// VALUE says who has run a `raft-cli lock` and when, or is what a candidate of an election
 /// publishes. The locks of etcd's clients are listed too.
 ///
 /// A key without a lease never expires: it blocks the lock until it is deleted.
@@ -55,7 +57,10 @@ pub(crate) struct LocksArgs {
 /// A lock that is held.
 struct Queue {
     name: Bytes,
-    holder: KeyValue,
+    /// The most clients that may hold it at the same time.
+    limit: usize,
+    /// There is at least one.
+    holders: Vec<KeyValue>,
     /// The first of the waiting clients.
     waiting: Vec<KeyValue>,
     /// The number of all waiting clients.
@@ -65,7 +70,7 @@ struct Queue {
 impl Queue {
     /// Whether any of its keys is that of a client of this lock.
     fn has_client(&self) -> bool {
-        let mut keys = std::iter::once(&self.holder).chain(&self.waiting);
+        let mut keys = self.holders.iter().chain(&self.waiting);
         keys.any(|kv| lock_queue::name(kv) == Some(&self.name))
     }
 }
@@ -107,8 +112,11 @@ pub(super) async fn locks(context: &mut Context, args: LocksArgs) -> Outcome {
 /// Explains a queue without clients. Usually, the user has named a folder instead of a lock.
 fn note_other_keys(name: &OsStr, queue: &Queue) {
     let name = quote(name);
-    let count = counted(queue.waiting_count + 1, "other key");
-    let first = DisplayKey(&queue.holder.key);
+    let count = counted(
+        queue.waiting_count + queue.holders.len() as u64,
+        "other key",
+    );
+    let first = DisplayKey(queue.holders.first().map_or(&[], |kv| &kv.key));
 
     note(format_args!(
         "no client holds the lock {name}, but {count} would block it, first {first}"
@@ -147,18 +155,21 @@ async fn find_names(client: &Client, prefix: Bytes) -> Result<BTreeSet<Bytes>, F
 /// Reads the clients of a lock. None if it is free.
 async fn read_queue(context: &Context, name: Bytes) -> Result<Option<Queue>, Failure> {
     // One reply is enough, because it counts the clients that it leaves out.
-    let query = Query {
-        limit: QUEUE_SHOWN_MAX,
-        ..lock_queue::holder_query(&name)
-    };
+    let query = lock_queue::front_query(&name, QUEUE_SHOWN_MAX);
     let (_, listed) = raw::read(&context.patient_client(), query, false).await?;
+    let Some(oldest) = listed.kvs.first() else {
+        return Ok(None);
+    };
 
-    let mut clients = listed.kvs.into_iter();
-    Ok(clients.next().map(|holder| Queue {
+    let limit = lock_queue::limit(&name, &oldest.key);
+    let mut holders = listed.kvs;
+    let waiting = holders.split_off(lock_queue::holder_count(&name, &holders));
+    Ok(Some(Queue {
+        waiting_count: listed.count.saturating_sub(holders.len() as u64),
         name,
-        holder,
-        waiting: clients.collect(),
-        waiting_count: listed.count.saturating_sub(1),
+        limit,
+        holders,
+        waiting,
     }))
 }
 
@@ -173,7 +184,9 @@ fn queue_json(queue: &Queue) -> Value {
     };
     json!({
         "name": bytes_json(&queue.name),
-        "holder": client(&queue.holder),
+        "limit": queue.limit,
+        "holder": queue.holders.first().map(client),
+        "holders": queue.holders.iter().map(client).collect::<Vec<_>>(),
         "waiting": queue.waiting.iter().map(client).collect::<Vec<_>>(),
         "waiting_count": queue.waiting_count,
     })
@@ -188,11 +201,11 @@ fn queue_rows(queue: &Queue) -> Vec<Vec<String>> {
             state.to_owned(),
             kv.create_revision.to_string(),
             escape(&kv.key).to_string(),
-            escape(&shortened(&kv.value)).to_string(),
+            escape(&shortened_to(VALUE_SHOWN_BYTES, &kv.value)).to_string(),
         ]
     };
 
-    let mut rows = vec![row(&queue.holder, "holds")];
+    let mut rows: Vec<_> = queue.holders.iter().map(|kv| row(kv, "holds")).collect();
     rows.extend(queue.waiting.iter().map(|kv| row(kv, "waits")));
 
     let shown = queue.waiting.len() as u64;

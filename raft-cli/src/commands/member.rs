@@ -14,7 +14,7 @@ use super::leader::wait_for_leader;
 use super::status::{in_words, overview, overview_until, replacements};
 use crate::context::{Context, RETRY_INTERVAL};
 use crate::failure::{Exit, Failure, Outcome};
-use crate::output::{add, note, printable, table};
+use crate::output::{add, note, printable, table, waiting_for};
 use crate::values::duration;
 
 /// How long `member add` waits for a node that may have been started just before.
@@ -153,14 +153,22 @@ pub(super) async fn member(context: &mut Context, command: MemberCommand) -> Out
             let promotable =
                 |member: &MemberInfo| member.id == id && member.kind == MemberKind::Promotable;
             if voter || members.iter().any(promotable) {
-                wait_for_promotion(context, id, changed, members).await
+                waiting_for(
+                    format!("node {id} to catch up"),
+                    wait_for_promotion(context, id, changed, members),
+                )
+                .await
             } else {
                 print(context, Some(changed), &members)
             }
         }
         MemberCommand::Promote { id } => {
             let (changed, members) = change(context, MemberChange::promote(id)).await?;
-            wait_for_promotion(context, id, changed, members).await
+            waiting_for(
+                format!("node {id} to catch up"),
+                wait_for_promotion(context, id, changed, members),
+            )
+            .await
         }
         MemberCommand::Standby { id, off } => {
             let (changed, members) = change(context, MemberChange::set_standby(id, !off)).await?;
@@ -261,7 +269,11 @@ async fn set_voters(context: &mut Context, voters: &[(u64, String)]) -> Outcome 
 
     for member in members.iter().filter(|it| votes(it) && !is_listed(it)) {
         if member.kind == MemberKind::Voter {
-            wait_until_all_vote(context, voters).await?;
+            waiting_for(
+                "the new voters to catch up",
+                wait_until_all_vote(context, voters),
+            )
+            .await?;
         }
         changed |= change(context, MemberChange::remove(member.id)).await?.0;
     }

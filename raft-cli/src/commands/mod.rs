@@ -62,6 +62,7 @@ pub(crate) enum ShellCommand {
     History(past::history::HistoryArgs),
     Diff(past::diff::DiffArgs),
     Revert(past::revert::RevertArgs),
+    #[command(alias = "compaction")]
     Compact(compact::CompactArgs),
     Status(status::StatusArgs),
     Health(health::HealthArgs),

@@ -26,8 +26,7 @@ use crate::values::{LockCondition, format_lease_id, lease_id, name, ttl};
 Example:
   raft-cli put config @config.toml --if-rev 12
   raft-cli put workers/7 10.0.0.7 --ttl 30s          also print the lease
-  raft-cli put mail @home --literal                  store the text, not a file
-  raft-cli get -n a | raft-cli put b -               copy a value without adding a newline"
+  raft-cli put mail @home --literal                  store the text, not a file"
 )]
 pub(crate) struct PutArgs {
     /// Key
@@ -40,7 +39,7 @@ pub(crate) struct PutArgs {
     #[arg(long)]
     literal: bool,
     /// Print the previous value too
-    #[arg(long)]
+    #[arg(long, alias = "prev-kv")]
     prev: bool,
     /// Fail if the key exists
     #[arg(long)]

@@ -16,7 +16,7 @@ use crate::values::{key_range, no_match_hint, prefix_hint, revision};
 /// List keys and values
 ///
 /// Print one line per key: the key, a tab and the value, in byte order. All keys are from one
-/// revision, even if clients write meanwhile.
+/// revision, even if clients write meanwhile. Without arguments, list all keys.
 #[derive(Args, Debug)]
 #[command(after_help = "\
 Example:
@@ -25,7 +25,7 @@ Example:
   raft-cli range a c                  from a to c, without c
   raft-cli range --from m --keys-only --limit 10")]
 pub(crate) struct RangeArgs {
-    /// Key to read, or the start of the range if END is given [default: all keys]
+    /// Key to read, or the start of the range if END is given
     pub(crate) key: Option<OsString>,
     /// End of the range, exclusive
     end: Option<OsString>,
@@ -36,7 +36,7 @@ pub(crate) struct RangeArgs {
     #[arg(long, value_name = "KEY", conflicts_with = "key")]
     from: Option<OsString>,
     #[command(flatten)]
-    options: ListOptions,
+    pub(super) options: ListOptions,
 }
 
 /// How to read and print a list of keys.
@@ -49,17 +49,17 @@ pub(super) struct ListOptions {
     #[arg(long)]
     keys_only: bool,
     /// Print only the number of keys
-    #[arg(long, conflicts_with_all = ["limit", "keys_only", "reverse"])]
+    #[arg(long, alias = "count-only", conflicts_with_all = ["limit", "keys_only", "reverse"])]
     count: bool,
     /// List in reverse order
     #[arg(long)]
     reverse: bool,
     /// Read the data as it was at this revision
     #[arg(long, value_name = "REVISION", value_parser = revision)]
-    rev: Option<u64>,
+    pub(super) rev: Option<u64>,
     /// Allow a stale (serializable) read from any node, which needs no leader
     #[arg(long)]
-    stale: bool,
+    pub(super) stale: bool,
 }
 
 impl ListOptions {
@@ -71,30 +71,39 @@ impl ListOptions {
         }
     }
 
-    /// Lists keys with their values, as `--rev` and `--stale` say.
-    pub(super) fn values(rev: Option<u64>, stale: bool) -> ListOptions {
-        ListOptions {
-            rev,
-            stale,
-            ..ListOptions::default()
+    /// Whether an option applies only to a list.
+    pub(super) fn asks_for_list(&self) -> bool {
+        self.limit.is_some() || self.keys_only || self.count || self.reverse
+    }
+}
+
+impl RangeArgs {
+    /// Whether no argument selects keys.
+    pub(super) fn selects_all(&self) -> bool {
+        self.key.is_none() && self.prefix.is_none() && self.from.is_none()
+    }
+
+    /// The keys that the arguments select.
+    pub(super) fn keys(&self) -> Result<KeyRange, Failure> {
+        let bytes = |key: &OsString| Bytes::copy_from_slice(key.as_encoded_bytes());
+        match (&self.key, &self.end, &self.from) {
+            (Some(key), Some(end), _) => key_range(bytes(key), Some(bytes(end))),
+            (Some(key), None, _) if key.is_empty() => {
+                let failure = Failure::usage("a key must not be empty");
+                Err(failure
+                    .hint("check that your variable is set; `raft-cli range` lists every key"))
+            }
+            (Some(key), None, _) => Ok(KeyRange::Key(bytes(key))),
+            (None, _, Some(from)) => key_range(bytes(from), None),
+            (None, _, None) => Ok(KeyRange::Prefix(
+                self.prefix.as_ref().map(bytes).unwrap_or_default(),
+            )),
         }
     }
 }
 
 pub(super) async fn range(context: &mut Context, args: RangeArgs) -> Outcome {
-    let bytes = |key: OsString| Bytes::from(key.into_encoded_bytes());
-    let keys = match (args.key.map(bytes), args.end, args.from) {
-        (Some(key), Some(end), _) => key_range(key, Some(bytes(end)))?,
-        (Some(key), None, _) if key.is_empty() => {
-            let failure = Failure::usage("a key must not be empty");
-            return Err(failure.hint("to list every key, leave it out"));
-        }
-        (Some(key), None, _) => KeyRange::Key(key),
-        (None, _, Some(from)) => key_range(bytes(from), None)?,
-        (None, _, None) => KeyRange::Prefix(args.prefix.map(bytes).unwrap_or_default()),
-    };
-
-    list(context, keys, &args.options).await?;
+    list(context, args.keys()?, &args.options).await?;
     Ok(())
 }
 

@@ -19,9 +19,9 @@ const DAY_SECONDS: u64 = 86_400;
 /// Manage users, their permissions and their tokens
 ///
 /// A user authenticates with a client certificate from `raft-cli certs client NAME`, or with a
-/// token. A GRANT is a permission: r:, w: or rw: followed by a key, or by a prefix and *. It also
-/// covers locks and elections with matching names. The built-in user `admin` and users with the
-/// role `root` have full access.
+/// token. A GRANT is a permission: r:, w: or rw: followed by a key, or by a prefix and *. A lock or
+/// an election NAME needs rw:NAME/*. The built-in user `admin` and users with the role `root` have
+/// full access.
 #[derive(Subcommand, Debug)]
 #[command(after_help = "\
 Example:

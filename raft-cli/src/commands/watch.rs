@@ -1,23 +1,23 @@
 //! `watch`. It runs until it is interrupted; --timeout applies to the start.
 
 use std::ffi::OsString;
-use std::io::{self, IsTerminal};
 use std::pin::pin;
 use std::time::Duration;
 
 use bytes::Bytes;
 use clap::Args;
-use raft_kv_client::api::{Event, KeyRange};
-use raft_kv_client::{Client, ReadError};
+use raft_kv_client::api::{Event, KeyRange, KeyValue};
+use raft_kv_client::{Client, ReadError, Watch};
 use raft_kv_command_line::quoting::quote;
 use serde_json::{Value, json};
 use tokio::time::sleep;
 
-use super::watch_command;
+use super::watch_command::{self, Batch};
 use crate::context::Context;
 use crate::failure::{Failure, Outcome};
 use crate::many_keys::Pages;
-use crate::output::{DisplayKey, add, bytes_json, kv_json, note};
+use crate::output::{DisplayKey, add, bytes_json, kv_json, note, note_at_terminal};
+use crate::review::TextChange;
 use crate::values::{ends_with_separator, key_range, note_no_match, revision};
 
 /// Limits on the time between two checks whether the cluster answers. Within them, it is --timeout.
@@ -32,19 +32,25 @@ const INITIAL_HINT: &str = "run the same command again; it starts with the first
 ///
 /// Print one line per change: the revision, `put` or `delete`, the key and the value. No change is
 /// missed or repeated when nodes fail. If the changes have been compacted, exit with status 8.
-/// --timeout applies only to starting the watch.
+/// --timeout applies only to starting the watch. At a terminal, a text with several lines is shown as
+/// a unified diff.
 ///
 /// With COMMAND, run it for each change instead, one at a time. COMMAND gets the environment
 /// variables RAFT_WATCH_TYPE, RAFT_WATCH_KEY and RAFT_WATCH_REVISION. Its standard input has the
 /// new value, or is empty after a deletion. Calls of raft-cli within COMMAND use the same cluster.
 /// If COMMAND fails, exit with status 1.
+///
+/// With --batch, run COMMAND once for each revision, however many keys its transaction has changed.
+/// COMMAND gets RAFT_WATCH_REVISION, and the changes on standard input, as `-o json` prints them.
+/// --initial then runs it once for all existing keys, and --count counts the runs.
 #[derive(Args, Debug)]
 #[command(after_help = "\
 Example:
   raft-cli watch config                      changes of one key, from now on
   raft-cli watch --prefix app/ --rev 17      all changes since revision 17
   raft-cli -o json watch job --count 1       the next change
-  raft-cli watch config -- ./reload          run a program for each change")]
+  raft-cli watch config -- ./reload          run a program for each change
+  raft-cli watch --prefix app/ --batch -- ./reload     run it once for each transaction")]
 pub(crate) struct WatchArgs {
     /// Key
     #[arg(required_unless_present_any = ["prefix", "all", "command"])]
@@ -70,8 +76,11 @@ pub(crate) struct WatchArgs {
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
     count: Option<u64>,
     /// Include the previous value; needs -o json
-    #[arg(long)]
+    #[arg(long, alias = "prev-kv")]
     prev: bool,
+    /// Run COMMAND once for each transaction, instead of once for each key
+    #[arg(long, conflicts_with = "skip")]
+    batch: bool,
     /// Command to run for each change, with its arguments
     #[arg(last = true)]
     command: Vec<OsString>,
@@ -151,16 +160,18 @@ pub(super) async fn watch(context: &mut Context, mut args: WatchArgs) -> Outcome
     note_no_match(&keys);
     if let KeyRange::Range(from, Some(to)) = &keys
         && args.command.is_empty()
-        && io::stderr().is_terminal()
     {
         let from = DisplayKey(from);
         let to = DisplayKey(to);
-        note(format!(
+        note_at_terminal(format!(
             "watching the keys from {from} up to {to}; {COMMAND_HINT}"
         ));
     }
 
     let mut remaining = args.count.unwrap_or(u64::MAX);
+    if args.batch {
+        return follow_batches(context, args, keys, remaining).await;
+    }
     if args.initial {
         let mut pages = Pages::new(context.patient_client().range(keys.clone()));
         while let Some(page) = pages.next().await? {
@@ -191,15 +202,7 @@ async fn follow(
     keys: KeyRange,
     mut remaining: u64,
 ) -> Outcome {
-    let mut watch = context.patient_client().watch(keys.clone());
-    if let Some(revision) = args.rev {
-        watch = watch.from(revision);
-    }
-    if args.prev {
-        watch = watch.previous();
-    }
-    let mut watch = watch.await?;
-
+    let mut watch = start(context, args, &keys).await?;
     let mut outages = OutageReporter::new(context);
     // Counts the changes of one revision, which may come in several updates.
     let mut done = 0;
@@ -229,13 +232,83 @@ async fn follow(
     }
 }
 
+/// Runs the command for the existing keys if that is wanted, and then for each revision, until it
+/// has run `remaining` times.
+async fn follow_batches(
+    context: &mut Context,
+    mut args: WatchArgs,
+    keys: KeyRange,
+    mut remaining: u64,
+) -> Outcome {
+    if args.initial {
+        let mut batch = Batch::new()?;
+        let mut pages = Pages::new(context.patient_client().range(keys.clone()));
+        let mut revision = 0;
+        while let Some(page) = pages.next().await? {
+            // All pages show the revision of the first.
+            revision = *args.rev.get_or_insert(page.header.revision + 1) - 1;
+            for kv in page.kvs {
+                batch.add(&event_json(
+                    kv.mod_revision,
+                    &Event::Put { kv, previous: None },
+                    false,
+                ))?;
+            }
+        }
+
+        let ran = batch.run(context, &args.command, revision).await;
+        ran.map_err(|failure| failure.hint(INITIAL_HINT))?;
+        remaining -= 1;
+        if remaining == 0 {
+            return Ok(());
+        }
+    }
+
+    let mut watch = start(context, &args, &keys).await?;
+    let mut outages = OutageReporter::new(context);
+    for remaining in (1..=remaining).rev() {
+        let mut batch = Batch::new()?;
+        let revision = loop {
+            let update = outages.report_until(watch.next()).await?;
+            for event in &update.events {
+                batch.add(&event_json(update.revision, event, false))?;
+            }
+            if update.complete {
+                break update.revision;
+            }
+        };
+
+        if let Err(failure) = batch.run(context, &args.command, revision).await {
+            let start = format!("--batch --rev {revision}");
+            return Err(args.with_continuation(failure, context, &keys, start, remaining));
+        }
+    }
+    Ok(())
+}
+
+/// Starts the watch, and says so at a terminal.
+async fn start(context: &mut Context, args: &WatchArgs, keys: &KeyRange) -> Result<Watch, Failure> {
+    let mut watch = context.patient_client().watch(keys.clone());
+    if let Some(revision) = args.rev {
+        watch = watch.from(revision);
+    }
+    let shows_diffs = context.output.is_terminal() && args.command.is_empty();
+    if args.prev || shows_diffs {
+        watch = watch.previous();
+    }
+    let watch = watch.await?;
+
+    context.output.flush()?;
+    note_at_terminal(format_args!("waiting for changes of {keys}"));
+    Ok(watch)
+}
+
 /// Runs the command for a change, or prints it.
 async fn deliver(context: &mut Context, args: &WatchArgs, revision: u64, event: &Event) -> Outcome {
-    match args.command.split_first() {
-        Some((program, arguments)) => {
-            watch_command::run(context, program, arguments, revision, event).await
-        }
-        None => print_event(context, revision, event, args.prev),
+    if args.command.is_empty() {
+        print_event(context, revision, event, args.prev)
+    } else {
+        watch_command::run(context, &args.command, revision, event).await
     }
 }
 
@@ -244,6 +317,9 @@ fn check_command(context: &Context, args: &WatchArgs) -> Outcome {
         if ends_with_separator() {
             return Err(Failure::usage("there is no command after `--`")
                 .hint("check that your variable is set"));
+        }
+        if args.batch {
+            return Err(Failure::usage("--batch needs a command").hint(COMMAND_HINT));
         }
         return Ok(());
     };
@@ -277,37 +353,57 @@ pub(super) fn print_event(
     event: &Event,
     with_previous: bool,
 ) -> Outcome {
-    let (kind, kv, previous) = match event {
-        Event::Put { kv, previous } => ("put", kv, previous.as_ref()),
-        // The deleted key-value is also the previous one.
-        Event::Deleted { previous } => ("delete", previous, Some(previous)),
-    };
-
     let output = &mut context.output;
     if output.is_json() {
-        let mut answer = match event {
-            Event::Put { kv, .. } => kv_json(kv),
-            // The other fields are those of the deleted key, and belong to `previous`.
-            _ => json!({ "key": bytes_json(&kv.key) }),
-        };
-        add(&mut answer, "type", json!(kind));
-        add(&mut answer, "revision", json!(revision));
-        if with_previous {
-            let previous = previous.filter(|previous| !previous.is_compacted());
-            let previous = previous.map_or(Value::Null, kv_json);
-            add(&mut answer, "previous", previous);
-        }
-        output.json(&answer)?;
-        return Ok(());
+        return Ok(output.json(&event_json(revision, event, with_previous))?);
     }
 
     let revision = revision.to_string();
-    let change = [revision.as_bytes(), kind.as_bytes(), &kv.key];
-    match event {
-        Event::Put { kv, .. } => output.fields(&[&change[..], &[&kv.value]].concat())?,
-        _ => output.fields(&change)?,
+    let revision = revision.as_bytes();
+    match (event, text_change(event)) {
+        (Event::Deleted { previous }, _) => output.fields(&[revision, b"delete", &previous.key])?,
+        (Event::Put { kv, .. }, Some(change)) if output.is_terminal() => {
+            output.fields(&[revision, b"put", &kv.key])?;
+            change.print(output, &kv.key)?;
+        }
+        (Event::Put { kv, .. }, _) => output.fields(&[revision, b"put", &kv.key, &kv.value])?,
     }
     Ok(())
+}
+
+/// The change that a put makes to a text with several lines. None if the old value is compacted.
+pub(super) fn text_change(event: &Event) -> Option<TextChange<'_>> {
+    let Event::Put { kv, previous } = event else {
+        return None;
+    };
+    if previous.as_ref().is_some_and(KeyValue::is_compacted) {
+        return None;
+    }
+    TextChange::of(previous.as_ref().map(|kv| &kv.value[..]), Some(&kv.value))
+}
+
+fn event_json(revision: u64, event: &Event, with_previous: bool) -> Value {
+    let (kind, mut object, previous) = match event {
+        Event::Put { kv, previous } => ("put", kv_json(kv), previous.as_ref()),
+        // The other fields are those of the deleted key, and belong to `previous`.
+        Event::Deleted { previous } => (
+            "delete",
+            json!({ "key": bytes_json(&previous.key) }),
+            Some(previous),
+        ),
+    };
+
+    add(&mut object, "type", json!(kind));
+    add(&mut object, "revision", json!(revision));
+    if with_previous {
+        let previous = previous.filter(|previous| !previous.is_compacted());
+        add(
+            &mut object,
+            "previous",
+            previous.map_or(Value::Null, kv_json),
+        );
+    }
+    object
 }
 
 /// Reports on standard error when the cluster stops answering, and when it answers again. Without

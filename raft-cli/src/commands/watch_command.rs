@@ -1,4 +1,4 @@
-//! `watch -- COMMAND`: runs a program for one change.
+//! `watch -- COMMAND`: runs a program for one change, or for a batch of them.
 //!
 //! The value goes to its standard input, because a variable holds neither large nor binary values.
 
@@ -6,13 +6,13 @@ use std::env;
 use std::env::consts::EXE_EXTENSION;
 use std::ffi::{OsStr, OsString};
 use std::fs::File;
-use std::io::{self, Seek, Write};
+use std::io::{self, BufWriter, Seek, Write};
 use std::path::{Path, PathBuf};
-use std::process::{Command, ExitStatus};
+use std::process::Command;
 
-use bytes::Bytes;
 use raft_kv_api::{Event, Revision, escape};
 use raft_kv_command_line::quoting::quote;
+use serde_json::Value;
 use tokio::task::spawn_blocking;
 
 use crate::context::Context;
@@ -41,52 +41,95 @@ pub(super) fn check_exists(program: &OsStr) -> Outcome {
     Ok(())
 }
 
-/// Runs the program for a change, and waits until it has ended. Fails if the program does.
+/// Runs the command for a change, and waits until it has ended. Fails if the command does.
 pub(super) async fn run(
     context: &Context,
-    program: &OsStr,
-    arguments: &[OsString],
+    words: &[OsString],
     revision: Revision,
     event: &Event,
 ) -> Outcome {
     let (kind, key, value) = match event {
-        Event::Put { kv, .. } => ("put", &kv.key, kv.value.clone()),
-        Event::Deleted { previous } => ("delete", &previous.key, Bytes::new()),
+        Event::Put { kv, .. } => ("put", &kv.key, &kv.value[..]),
+        Event::Deleted { previous } => ("delete", &previous.key, &[][..]),
     };
+    let mut input = system::anonymous_file().map_err(cannot_store)?;
+    input.write_all(value).map_err(cannot_store)?;
 
+    let mut command = command(context, words, revision);
+    command
+        .env("RAFT_WATCH_TYPE", kind)
+        .env("RAFT_WATCH_KEY", key_variable(key));
+    execute(
+        command,
+        input,
+        &format!("the {kind} of {}", DisplayKey(key)),
+    )
+    .await
+}
+
+/// The changes for one run of the command, as lines of JSON.
+pub(super) struct Batch(BufWriter<File>);
+
+impl Batch {
+    pub(super) fn new() -> Result<Batch, Failure> {
+        let file = system::anonymous_file().map_err(cannot_store)?;
+        Ok(Batch(BufWriter::new(file)))
+    }
+
+    pub(super) fn add(&mut self, change: &Value) -> Outcome {
+        writeln!(self.0, "{change}").map_err(cannot_store)
+    }
+
+    /// Runs the command, and waits until it has ended. Fails if the command does.
+    pub(super) async fn run(
+        self,
+        context: &Context,
+        words: &[OsString],
+        revision: Revision,
+    ) -> Outcome {
+        let input = self
+            .0
+            .into_inner()
+            .map_err(|error| cannot_store(error.into()))?;
+        let command = command(context, words, revision);
+        execute(command, input, &format!("revision {revision}")).await
+    }
+}
+
+fn command(context: &Context, words: &[OsString], revision: Revision) -> Command {
+    let (program, arguments) = words.split_first().expect("a command has a program");
     let mut command = Command::new(program);
     command
         .args(arguments)
         .envs(context.cluster_variables())
-        .env("RAFT_WATCH_TYPE", kind)
-        .env("RAFT_WATCH_KEY", key_variable(key))
         .env("RAFT_WATCH_REVISION", revision.to_string());
-    let ended = spawn_blocking(move || run_with_input(command, &value)).await;
+    command
+}
 
-    let program = quote(program);
-    let key = DisplayKey(key);
+/// Runs a command whose input is a complete file. A pipe would close early if this process were
+/// killed, and the command would take the beginning of its input for all of it.
+async fn execute(mut command: Command, mut input: File, subject: &str) -> Outcome {
+    input.rewind().map_err(cannot_store)?;
+    let program = quote(command.get_program());
+    let ended = spawn_blocking(move || command.stdin(input).status()).await;
+
     let message = match ended.map_err(io::Error::other).flatten() {
         Ok(status) if status.success() => return Ok(()),
-        Ok(status) => format!("{program} failed for the {kind} of {key} ({status})"),
+        Ok(status) => format!("{program} failed for {subject} ({status})"),
         Err(error) => format!("cannot run {program}: {error}"),
     };
-
     Err(Failure::new(Exit::Other, message))
 }
 
-fn run_with_input(mut command: Command, input: &[u8]) -> io::Result<ExitStatus> {
-    let file = input_file(input)
-        .map_err(|error| io::Error::other(format!("cannot store its input: {error}")))?;
-    command.stdin(file).status()
-}
-
-/// Creates a file with the whole input of a program. A pipe would close early if this process were
-/// killed, and the program would take the beginning of a value for all of it.
-fn input_file(input: &[u8]) -> io::Result<File> {
-    let mut file = system::anonymous_file()?;
-    file.write_all(input)?;
-    file.rewind()?;
-    Ok(file)
+#[expect(
+    clippy::needless_pass_by_value,
+    reason = "it is an argument of `map_err`"
+)]
+fn cannot_store(error: io::Error) -> Failure {
+    Failure::new(
+        Exit::Other,
+        format!("cannot store the command's input: {error}"),
+    )
 }
 
 /// The key itself, or with `\xNN` for its bytes if no variable can hold it.

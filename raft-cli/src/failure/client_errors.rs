@@ -1,7 +1,7 @@
 //! The exit status and the hint for each error of the client.
 
 use raft_kv_client::api::{
-    Denied, DeniedAction, KvError, ProblemKind, Refusal, RequestError, RevisionError,
+    Denied, DeniedAction, KeyRange, KvError, ProblemKind, Refusal, RequestError, RevisionError,
 };
 use raft_kv_client::{AdminError, ConnectError, ReadError, WatchError, WriteError, WriteRefusal};
 use raft_kv_command_line::advice;
@@ -44,6 +44,15 @@ impl Failure {
                 ..failure
             },
             _ => failure,
+        }
+    }
+
+    /// If a key was denied, names the permission that the whole command needs. A node names only
+    /// the first key that it has denied.
+    pub(crate) fn needs_read_and_write(self, keys: &KeyRange) -> Failure {
+        match self.denied_user.clone() {
+            Some(user) => with_grant_hint(self, &user, &format!("rw:{keys}")),
+            None => self,
         }
     }
 
@@ -184,6 +193,12 @@ fn with_denied_hint(failure: Failure, denied: &Denied) -> Failure {
         _ => return failure.hint("use --tls-dir with the certificate of the user admin"),
     };
 
+    with_grant_hint(failure, user, &grant)
+}
+
+fn with_grant_hint(mut failure: Failure, user: &str, grant: &str) -> Failure {
+    failure.denied_user = Some(user.to_owned());
+
     // A key can contain characters that the shell would interpret.
     let grant = quote(grant);
     failure.hint_for_admin(format!(
@@ -194,7 +209,6 @@ fn with_denied_hint(failure: Failure, denied: &Denied) -> Failure {
 #[cfg(test)]
 mod tests {
     use bytes::Bytes;
-    use raft_kv_client::api::KeyRange;
     use raft_kv_client::{Cause, Failure as ClientFailure};
 
     use super::*;

@@ -58,6 +58,8 @@ pub(crate) struct Failure {
     pub(crate) hint: Option<Cow<'static, str>>,
     /// Whether the hint ends with a command for an admin, who has other credentials.
     is_for_admin: bool,
+    /// The user who may not read or write a key, if that is the failure.
+    denied_user: Option<String>,
     /// Another field of the error in JSON.
     detail: Option<(&'static str, Value)>,
     /// Whether standard output already has the result in JSON, so that it needs no error object.
@@ -76,6 +78,7 @@ impl Failure {
             message: message.into(),
             hint: None,
             is_for_admin: false,
+            denied_user: None,
             detail: None,
             is_answered: false,
             written: 0,

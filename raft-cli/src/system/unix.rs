@@ -11,7 +11,6 @@ use std::process::Command;
 use std::{env, io, thread};
 
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
-use tokio::signal::unix::{Signal, SignalKind, signal};
 
 /// Runs the program with a stack of 8 MiB, which the main thread has already.
 pub(crate) fn with_large_stack<T>(program: fn() -> T) -> T {
@@ -28,6 +27,12 @@ pub(crate) fn host_name() -> String {
         .nodename()
         .to_string_lossy()
         .into_owned()
+}
+
+/// The login name of the user, or else the number.
+pub(crate) fn user_name() -> String {
+    let name = env::var("USER").or_else(|_| env::var("LOGNAME"));
+    name.unwrap_or_else(|_| format!("uid {}", rustix::process::getuid().as_raw()))
 }
 
 /// The directory in which the user's programs keep files such as their history.
@@ -111,29 +116,4 @@ pub(crate) fn spawn_connected(mut command: Command) -> io::Result<tokio::net::Un
 
     ours.set_nonblocking(true)?;
     tokio::net::UnixStream::from_std(ours)
-}
-
-/// The signals that ask the process to stop. SIGHUP is not among them, so that `nohup` works.
-pub(crate) struct StopSignals {
-    interrupt: Signal,
-    terminate: Signal,
-}
-
-impl StopSignals {
-    pub(crate) fn catch() -> io::Result<Self> {
-        Ok(Self {
-            interrupt: signal(SignalKind::interrupt())?,
-            terminate: signal(SignalKind::terminate())?,
-        })
-    }
-
-    /// Waits for a signal, and returns its number.
-    pub(crate) async fn next(&mut self) -> i32 {
-        tokio::select! {
-            Some(()) = self.interrupt.recv() => 2,
-            Some(()) = self.terminate.recv() => 15,
-            // The runtime is shutting down.
-            else => std::future::pending().await,
-        }
-    }
 }

@@ -1,4 +1,4 @@
-//! Windows. `unix.rs` says what each item is for.
+//! Windows. `unix.rs` and `signals.rs` say what each item is for.
 
 use std::ffi::OsString;
 use std::fs::Metadata;
@@ -32,6 +32,10 @@ pub(crate) fn is_stdin(_: &std::path::Path) -> bool {
 
 pub(crate) fn host_name() -> String {
     env::var("COMPUTERNAME").unwrap_or_else(|_| "unknown".into())
+}
+
+pub(crate) fn user_name() -> String {
+    env::var("USERNAME").unwrap_or_else(|_| "unknown".into())
 }
 
 pub(crate) fn state_dir() -> Option<PathBuf> {
@@ -82,6 +86,9 @@ pub(crate) fn spawn_connected(command: Command) -> io::Result<Join<ChildStdout, 
     let (from_child, to_child) = pipes.expect("both pipes were requested");
     Ok(tokio::io::join(from_child, to_child))
 }
+
+/// The shell asks by itself whether to stop a script.
+pub(crate) fn end_if_interrupted(_status: u8) {}
 
 pub(crate) struct StopSignals {
     ctrl_c: CtrlC,

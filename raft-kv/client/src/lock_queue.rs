@@ -1,4 +1,5 @@
-//! The recipe for locks and elections: a queue of keys under a name, in the order of their creation.
+//! The recipe for locks, semaphores and elections: a queue of keys under a name, in the order of
+//! their creation.
 //!
 //! The keys are those of etcd's clients, so all clients exclude each other:
 //!
@@ -11,6 +12,18 @@
 //! So a release wakes at most four clients, however many wait. This module only builds requests and
 //! decides what the answers mean. [`Client::lock`](crate::Client::lock), the lock and election
 //! services of the etcd API, and the simulator all use it.
+//!
+//! # Semaphores
+//!
+//! A semaphore with the limit N has the keys `NAME/limit=N/LEASE`. All other keys under `NAME/` have
+//! the limit 1. A key holds if fewer than N older keys exist, and all of them have its limit.
+//!
+//! The transaction that puts a key requires that no key has another limit. Only younger keys can
+//! appear later, so a client in the queue only has to count the older ones. The clients of etcd do
+//! not check the limit. They wait for all older keys, so they hold alone.
+//!
+//! The holders leave in any order. So in step 4, a client watches the N oldest keys that it knows:
+//! it cannot hold while they all exist.
 
 use std::time::Duration;
 
@@ -21,19 +34,87 @@ use raft_kv_api::{
     Watch,
 };
 
-/// The most keys before its own that a client knows. While a client reads its position again, the
-/// clients before it can take their turns.
-const AHEAD_MAX: u64 = 3;
+/// The highest limit of a semaphore. The keys of all holders fit into one reply, however long the
+/// name is.
+pub const LIMIT_MAX: usize = 200;
+/// The number of waiting clients that know all keys before their own. While a client reads its
+/// position again, the clients before it can take their turns.
+const FRONT_WAITERS: usize = 3;
+/// The highest limit at which a client at the back watches single keys. Above it, one watch of the
+/// whole queue costs less.
+const WATCHED_KEYS_MAX: usize = 8;
+/// What stands between the name of a semaphore and its limit.
+const LIMIT_MARK: &[u8] = b"/limit=";
 
-/// The key of a client with this lease: `NAME/LEASE`, with the lease in hexadecimal digits.
-pub fn key(name: &[u8], lease: LeaseId) -> Bytes {
-    [name, format!("/{lease:x}").as_bytes()].concat().into()
+/// The key of a client with this lease: `NAME/LEASE`, with the lease in hexadecimal digits. With a
+/// limit above 1, it is `NAME/limit=N/LEASE`.
+pub fn key(name: &[u8], limit: usize, lease: LeaseId) -> Bytes {
+    let lease = format!("{lease:x}");
+    [&prefix(name, limit), lease.as_bytes()].concat().into()
 }
 
-/// The key of one of several acquisitions that share a lease: `NAME/LEASE-NUMBER`.
-pub fn numbered_key(name: &[u8], lease: LeaseId, number: u64) -> Bytes {
-    let suffix = format!("/{lease:x}-{number}");
-    [name, suffix.as_bytes()].concat().into()
+/// The key of one of several acquisitions that share a lease: its [`key`], and `-NUMBER`.
+pub fn numbered_key(name: &[u8], limit: usize, lease: LeaseId, number: u64) -> Bytes {
+    let suffix = format!("{lease:x}-{number}");
+    [&prefix(name, limit), suffix.as_bytes()].concat().into()
+}
+
+/// What the keys with this limit start with.
+fn prefix(name: &[u8], limit: usize) -> Vec<u8> {
+    match limit {
+        1 => [name, b"/"].concat(),
+        _ => [name, LIMIT_MARK, format!("{limit}/").as_bytes()].concat(),
+    }
+}
+
+/// The limit of a key in the queue of `name`.
+pub fn limit(name: &[u8], key: &[u8]) -> usize {
+    marked_limit(name, key).unwrap_or(1)
+}
+
+fn marked_limit(name: &[u8], key: &[u8]) -> Option<usize> {
+    let marked = key.strip_prefix(name)?.strip_prefix(LIMIT_MARK)?;
+    let digits = marked.split(|byte| *byte == b'/').next()?;
+    let limit = str::from_utf8(digits).ok()?.parse().ok()?;
+
+    let is_valid = (2..=LIMIT_MAX).contains(&limit) && key.starts_with(&prefix(name, limit));
+    is_valid.then_some(limit)
+}
+
+/// How many of the first keys of a queue hold it. `queue` is in the order of the create revisions.
+pub fn holder_count(name: &[u8], queue: &[KeyValue]) -> usize {
+    let Some(oldest) = queue.first() else {
+        return 0;
+    };
+
+    let shared = limit(name, &oldest.key);
+    queue
+        .iter()
+        .take(shared)
+        .take_while(|kv| limit(name, &kv.key) == shared)
+        .count()
+}
+
+/// The ranges of the keys whose limit is not this one.
+fn keys_with_other_limits(name: &[u8], limit: usize) -> Vec<KeyRange> {
+    if limit == 1 {
+        return vec![KeyRange::Prefix([name, LIMIT_MARK].concat().into())];
+    }
+
+    let (queue_start, queue_end) = bounds(prefix(name, 1));
+    let (own_start, own_end) = bounds(prefix(name, limit));
+    vec![
+        KeyRange::Range(queue_start, Some(own_start)),
+        KeyRange::Range(own_end, Some(queue_end)),
+    ]
+}
+
+/// The start and the exclusive end of the keys with a prefix that ends with a slash.
+fn bounds(prefix: Vec<u8>) -> (Bytes, Bytes) {
+    let mut end = prefix.clone();
+    end.pop();
+    end.push(b'/' + 1);
+    (prefix.into(), end.into())
 }
 
 /// The name of the lock that a key holds or waits for. None for an ordinary key.
@@ -44,35 +125,41 @@ pub fn name(kv: &KeyValue) -> Option<&[u8]> {
 
     let is_number = |text: &[u8]| !text.is_empty() && text.iter().all(u8::is_ascii_digit);
     let slash = kv.key.iter().rposition(|byte| *byte == b'/')?;
-    let (name, suffix) = kv.key.split_at(slash);
-    match suffix.strip_prefix(&*key(b"", kv.lease))? {
-        [] => Some(name),
-        [b'-', number @ ..] if is_number(number) => Some(name),
-        _ => None,
+    let (folder, suffix) = kv.key.split_at(slash);
+    match suffix.strip_prefix(&*key(b"", 1, kv.lease))? {
+        [] => {}
+        [b'-', number @ ..] if is_number(number) => {}
+        _ => return None,
+    }
+
+    let parent = folder.rsplitn(2, |byte| *byte == b'/').nth(1);
+    match parent {
+        Some(semaphore) if limit(semaphore, &kv.key) > 1 => Some(semaphore),
+        _ => Some(folder),
     }
 }
 
 /// All keys of the queue.
 pub fn keys(name: &[u8]) -> KeyRange {
-    KeyRange::Prefix([name, b"/"].concat().into())
+    KeyRange::Prefix(prefix(name, 1).into())
 }
 
-/// Reads the key that holds the lock.
-pub fn holder_query(name: &[u8]) -> Query {
+/// Reads the first `count` keys of the queue, the oldest first.
+pub fn front_query(name: &[u8], count: usize) -> Query {
     Query {
         sort_by: SortBy::CreateRevision,
-        limit: 1,
+        limit: count as u64,
         ..Query::new(keys(name))
     }
 }
 
 /// Reads the key with this token, and then the keys before it, the nearest first.
-fn position_query(name: &[u8], token: Token) -> Query {
+fn position_query(name: &[u8], limit: usize, token: Token) -> Query {
     Query {
         sort_by: SortBy::CreateRevision,
         reverse: true,
         max_create_revision: token,
-        limit: 1 + AHEAD_MAX,
+        limit: (limit + FRONT_WAITERS) as u64,
         // The values can be large, and are not needed here.
         keys_only: true,
         ..Query::new(keys(name))
@@ -101,6 +188,9 @@ pub struct Entry {
     pub value: Bytes,
     /// Whether to put the key only if the queue is empty.
     pub only_if_free: bool,
+    /// The limit of the key. With `None`, it is 1, and the key joins the queue even if other keys
+    /// have another limit, as that of an etcd client does.
+    pub limit: Option<usize>,
 }
 
 /// The result of an [`Entry`].
@@ -120,6 +210,13 @@ pub enum Entered {
         /// The first key of the queue.
         holder: KeyValue,
     },
+    /// A key of the queue has another limit, so the client's key was not created.
+    OtherLimit {
+        /// The first key of the queue.
+        holder: KeyValue,
+        /// The other limit.
+        limit: usize,
+    },
 }
 
 impl Entry {
@@ -130,32 +227,49 @@ impl Entry {
         } else {
             KeyRange::Key(self.key.clone())
         };
-        let is_absent = Condition::new(must_be_absent, Relation::Equal, Field::CreateRevision(0));
+        let other_limits = match self.limit {
+            Some(limit) => keys_with_other_limits(&self.name, limit),
+            None => Vec::new(),
+        };
+        let conditions = std::iter::once(must_be_absent)
+            .chain(other_limits)
+            .map(|keys| Condition::new(keys, Relation::Equal, Field::CreateRevision(0)))
+            .collect();
 
         let put = Put {
             lease: self.lease,
             ..Put::new(self.key.clone(), self.value.clone())
         };
+        // The new key is the newest one, so the query needs no token.
+        let position = position_query(&self.name, self.own_limit(), 0);
         let own = Query::new(KeyRange::Key(self.key.clone()));
         Transaction {
-            conditions: vec![is_absent],
-            // The new key is the newest one, so the query needs no token.
-            then: vec![Step::Put(put), Step::Get(position_query(&self.name, 0))],
-            otherwise: vec![Step::Get(own), Step::Get(holder_query(&self.name))],
+            conditions,
+            then: vec![Step::Put(put), Step::Get(position)],
+            otherwise: vec![Step::Get(own), Step::Get(front_query(&self.name, 1))],
         }
     }
 
     /// Like [`transaction`](Self::transaction), but it also writes a key that exists already. That
     /// key keeps its position and its value. Do not combine this with `only_if_free`.
     pub fn rewriting_transaction(&self) -> Transaction {
-        let own = Query::new(KeyRange::Key(self.key.clone()));
-        let holder = Query {
-            keys_only: true,
-            ..holder_query(&self.name)
+        let rewrite = Transaction {
+            conditions: vec![Condition::exists(self.key.clone())],
+            then: vec![Step::Put(rewrite(&self.key, self.lease))],
+            otherwise: Vec::new(),
         };
-        let rewrite = rewrite(&self.key, self.lease);
+        let own = Query::new(KeyRange::Key(self.key.clone()));
+        let holders = Query {
+            keys_only: true,
+            ..front_query(&self.name, self.own_limit())
+        };
+
         Transaction {
-            otherwise: vec![Step::Put(rewrite), Step::Get(own), Step::Get(holder)],
+            otherwise: vec![
+                Step::Transaction(rewrite),
+                Step::Get(own),
+                Step::Get(holders),
+            ],
             ..self.transaction()
         }
     }
@@ -165,26 +279,43 @@ impl Entry {
         match reply.steps.as_slice() {
             [StepReply::Put { .. }, StepReply::Got(found)] => {
                 let own = found.kvs.first().filter(|own| own.key == self.key)?;
-                let mut position = Position::unknown(&self.name, own);
+                let mut position = Position::unknown(&self.name, self.own_limit(), own);
                 position.on_read(found, reply.revision);
                 Some(Entered::Created(position))
             }
-            [.., StepReply::Got(own), StepReply::Got(holder)] => {
-                let holder = holder.kvs.first()?.clone();
+            [.., StepReply::Got(own), StepReply::Got(front)] => {
                 let Some(own) = own.kvs.first() else {
-                    return Some(Entered::Taken { holder });
+                    return Some(self.rejected(front.kvs.first()?.clone()));
                 };
 
-                let mut position = Position::unknown(&self.name, own);
-                if holder.key == own.key {
+                let mut position = Position::unknown(&self.name, self.own_limit(), own);
+                if let Some(older) = front.kvs.iter().position(|kv| kv.key == own.key) {
+                    let ahead = front.kvs.iter().take(older).rev().cloned().collect();
                     position.seen = reply.revision;
-                    position.knowledge = Knowledge::front(Vec::new());
+                    position.knowledge = Knowledge::front(ahead);
                 }
                 let value = own.value.clone();
                 Some(Entered::Found { position, value })
             }
             _ => None,
         }
+    }
+
+    /// Why the key was not created, given the first key of the queue.
+    fn rejected(&self, holder: KeyValue) -> Entered {
+        let limit = limit(&self.name, &holder.key);
+        if limit != self.own_limit() {
+            Entered::OtherLimit { holder, limit }
+        } else if self.only_if_free {
+            Entered::Taken { holder }
+        } else {
+            // Only the key of an etcd client can wait behind keys with another limit.
+            Entered::OtherLimit { holder, limit: 1 }
+        }
+    }
+
+    fn own_limit(&self) -> usize {
+        self.limit.unwrap_or(1)
     }
 }
 
@@ -195,6 +326,8 @@ impl Entry {
 #[derive(Clone, Debug)]
 pub struct Position {
     name: Bytes,
+    /// The most clients that hold the lock at the same time.
+    limit: usize,
     /// The client's key as it entered the queue, without its value.
     own: KeyValue,
     is_rewritten: bool,
@@ -207,7 +340,8 @@ pub struct Position {
 enum Knowledge {
     /// The client must read its position.
     Unknown,
-    /// At the last read, these keys and at least one older key were before the client's key.
+    /// At the last read, these keys and at least one older key were before the client's key. There
+    /// are at least as many of them as the limit.
     Back { ahead: Vec<KeyValue> },
     /// Only these keys are before the client's key.
     Front {
@@ -231,7 +365,7 @@ impl Knowledge {
 /// Whether a client may take the lock.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Turn {
-    /// Other keys may be before the client's key.
+    /// Too many keys may be before the client's key.
     Waiting,
     /// The client holds the lock.
     Acquired,
@@ -240,7 +374,7 @@ pub enum Turn {
 }
 
 impl Position {
-    fn unknown(name: &Bytes, own: &KeyValue) -> Self {
+    fn unknown(name: &Bytes, limit: usize, own: &KeyValue) -> Self {
         let mut own = own.clone();
         // A lock may be held for days, so do not keep the received frame in memory.
         own.key = Bytes::copy_from_slice(&own.key);
@@ -248,6 +382,7 @@ impl Position {
 
         Self {
             name: name.clone(),
+            limit,
             seen: own.mod_revision,
             own,
             is_rewritten: false,
@@ -274,14 +409,15 @@ impl Position {
         self.seen
     }
 
-    /// Whether the client's key was the first of the queue at the revision [`seen`](Self::seen).
-    pub fn is_first(&self) -> bool {
+    /// Whether fewer keys than the limit were before the client's key at the revision
+    /// [`seen`](Self::seen).
+    pub fn has_turn(&self) -> bool {
         match &self.knowledge {
             // The rest of a revision may delete the client's key too.
             Knowledge::Front {
                 ahead,
                 is_within_revision,
-            } => ahead.is_empty() && !is_within_revision,
+            } => ahead.len() < self.limit && !is_within_revision,
             _ => false,
         }
     }
@@ -292,7 +428,7 @@ impl Position {
     }
 
     /// Whether the client has seen a write of its key since it entered the queue. A client that
-    /// [is first](Self::is_first) has missed no write up to the revision [`seen`](Self::seen).
+    /// [has its turn](Self::has_turn) has missed no write up to the revision [`seen`](Self::seen).
     pub fn is_rewritten(&self) -> bool {
         self.is_rewritten
     }
@@ -300,12 +436,12 @@ impl Position {
     /// Decides whether the client holds the lock. `lease_remaining` is the time for which its lease
     /// certainly exists, by a clock that was read after the last answer.
     ///
-    /// An answer may be old. But the client was first at the time of the answer, so it stays first
-    /// for as long as its lease lives.
+    /// An answer may be old. But the client had its turn at the time of the answer, so it keeps
+    /// it for as long as its lease lives.
     pub fn turn(&self, lease_remaining: Duration) -> Turn {
         if self.is_gone() || lease_remaining.is_zero() {
             Turn::Lost
-        } else if self.is_first() {
+        } else if self.has_turn() {
             Turn::Acquired
         } else {
             Turn::Waiting
@@ -315,7 +451,11 @@ impl Position {
     /// The linearizable read that the client needs next, if any. It ends all earlier watches.
     pub fn query(&self) -> Option<Query> {
         match self.knowledge {
-            Knowledge::Unknown => Some(position_query(&self.name, self.own.create_revision)),
+            Knowledge::Unknown => Some(position_query(
+                &self.name,
+                self.limit,
+                self.own.create_revision,
+            )),
             _ => None,
         }
     }
@@ -330,7 +470,7 @@ impl Position {
         self.knowledge = match found.kvs.split_first() {
             Some((own, ahead)) if is_same(&self.own, own) => match (found.more, ahead.to_vec()) {
                 (false, ahead) => Knowledge::front(ahead),
-                (true, ahead) if ahead.is_empty() => Knowledge::Unknown,
+                (true, ahead) if ahead.len() < self.limit => Knowledge::Unknown,
                 (true, ahead) => Knowledge::Back { ahead },
             },
             _ => Knowledge::Gone,
@@ -343,11 +483,11 @@ impl Position {
             Knowledge::Unknown | Knowledge::Gone => return Vec::new(),
             // One watch, so that the changes of all keys arrive in their order.
             Knowledge::Front { .. } => vec![keys(&self.name)],
-            Knowledge::Back { ahead } => {
-                let watched = [&self.own].into_iter().chain(ahead.last());
-                let watched = watched.map(|kv| KeyRange::Key(kv.key.clone()));
-                watched.collect()
-            }
+            Knowledge::Back { .. } if self.limit > WATCHED_KEYS_MAX => vec![keys(&self.name)],
+            Knowledge::Back { ahead } => std::iter::once(&self.own)
+                .chain(ahead.iter().rev().take(self.limit))
+                .map(|kv| KeyRange::Key(kv.key.clone()))
+                .collect(),
         };
 
         let watch = |keys| Watch {
@@ -408,13 +548,24 @@ impl Position {
     /// deletes a later key of the same name.
     pub fn leave(&self) -> Operation {
         let key = &self.own.key;
-        let delete = Delete {
-            keys: KeyRange::Key(key.clone()),
-            want_previous: false,
-        };
         let has_token = Condition::create_revision(key.clone(), self.own.create_revision);
-        Operation::Delete(delete, vec![has_token])
+        delete(key, vec![has_token])
     }
+}
+
+/// The write that deletes a key if the conditions hold.
+pub fn delete(key: &Bytes, conditions: Vec<Condition>) -> Operation {
+    let delete = Delete {
+        keys: KeyRange::Key(key.clone()),
+        want_previous: false,
+    };
+    Operation::Delete(delete, conditions)
+}
+
+/// The write that deletes a key, unless it was written again since it was read.
+pub fn delete_unless_rewritten(kv: &KeyValue) -> Operation {
+    let is_last_write = Condition::mod_revision(kv.key.clone(), kv.mod_revision);
+    delete(&kv.key, vec![is_last_write])
 }
 
 /// Whether an event takes its position in the queue or its lease from a key.
@@ -453,7 +604,7 @@ mod tests {
     /// The key with this token. Its lease has the same number.
     fn kv(token: Token) -> KeyValue {
         KeyValue {
-            key: key(b"l", token),
+            key: key(b"l", 1, token),
             value: Bytes::new(),
             create_revision: token,
             mod_revision: token,
@@ -481,14 +632,18 @@ mod tests {
 
     /// The position of the first of these keys, which is followed by the keys before it.
     fn position(tokens: &[Token], more: bool) -> Position {
-        let mut position = Position::unknown(&"l".into(), &kv(tokens[0]));
+        position_with_limit(1, tokens, more)
+    }
+
+    fn position_with_limit(limit: usize, tokens: &[Token], more: bool) -> Position {
+        let mut position = Position::unknown(&"l".into(), limit, &kv(tokens[0]));
         position.on_read(&found(tokens, more), tokens[0]);
         position
     }
 
     #[test]
     fn keys_have_the_same_names_as_those_of_etcds_clients() {
-        assert_eq!(key(b"demo", 0x2f), "demo/2f");
+        assert_eq!(key(b"demo", 1, 0x2f), "demo/2f");
         assert_eq!(keys(b"demo"), KeyRange::Prefix("demo/".into()));
     }
 
@@ -511,14 +666,20 @@ mod tests {
             ..QueryReply::default()
         };
         reading.on_read(&queue, 10);
-        assert!(reading.is_first() && reading.is_rewritten());
+        assert!(reading.has_turn() && reading.is_rewritten());
     }
 
     #[test]
     fn the_key_of_a_lock_tells_its_name() {
         let name_of = |key: Bytes| name(&KeyValue { key, ..kv(0x2f) }).map(<[u8]>::to_vec);
-        for key in [key(b"a/b", 0x2f), numbered_key(b"a/b", 0x2f, 17)] {
-            assert_eq!(name_of(key).unwrap(), b"a/b");
+        for limit in [1, 2, LIMIT_MAX] {
+            for key in [
+                key(b"a/b", limit, 0x2f),
+                numbered_key(b"a/b", limit, 0x2f, 17),
+            ] {
+                assert_eq!(super::limit(b"a/b", &key), limit);
+                assert_eq!(name_of(key).unwrap(), b"a/b");
+            }
         }
         for ordinary in ["a/2e", "a/2f0", "a/2f-", "a/2f-x", "2f", "a/2f/"] {
             assert_eq!(name_of(ordinary.into()), None, "{ordinary}");
@@ -573,6 +734,70 @@ mod tests {
         position.on_read(&found(&[9], false), 20);
         assert_eq!(position.turn(ALIVE), Turn::Acquired);
         assert_eq!(position.watches()[0].from, 21);
+    }
+
+    #[test]
+    fn a_key_has_the_limit_1_unless_it_has_a_valid_mark() {
+        assert_eq!(key(b"demo", 3, 0x2f), "demo/limit=3/2f");
+        for mark in [
+            "limit=0",
+            "limit=1",
+            "limit=03",
+            "limit=+3",
+            "limit=201",
+            "x/limit=3",
+        ] {
+            assert_eq!(limit(b"l", format!("l/{mark}/2f").as_bytes()), 1, "{mark}");
+        }
+    }
+
+    #[test]
+    fn the_entry_checks_every_key_with_another_limit() {
+        let limits = [1, 2, 20, 25, 3, LIMIT_MAX];
+        for own in limits {
+            let checked = keys_with_other_limits(b"l", own);
+            let is_checked = |key: Bytes| checked.iter().any(|keys| keys.contains(&key));
+            for other in limits {
+                assert_eq!(is_checked(key(b"l", other, 0xf)), other != own);
+                assert!(!is_checked(key(b"l0", other, 0xf)));
+            }
+        }
+    }
+
+    #[test]
+    fn only_the_oldest_keys_with_one_limit_hold() {
+        let count = |limits: &[usize]| {
+            let with_limit = |limit: &usize| KeyValue {
+                key: key(b"l", *limit, 1),
+                ..kv(1)
+            };
+            holder_count(b"l", &limits.iter().map(with_limit).collect::<Vec<_>>())
+        };
+        assert_eq!(count(&[]), 0);
+        assert_eq!(count(&[1, 1]), 1);
+        assert_eq!(count(&[3, 3, 3, 3]), 3);
+        assert_eq!(count(&[3, 1, 3]), 1);
+    }
+
+    #[test]
+    fn a_semaphore_passes_on_the_slot_of_any_holder_without_a_read() {
+        for holder in [5, 7] {
+            let mut position = position_with_limit(2, &[9, 7, 5], false);
+            assert_eq!(position.turn(ALIVE), Turn::Waiting);
+            position.on_events(12, &[deleted(holder)], true);
+            assert_eq!(position.turn(ALIVE), Turn::Acquired);
+        }
+    }
+
+    #[test]
+    fn a_client_at_the_back_of_a_semaphore_watches_as_many_keys_as_the_limit() {
+        let position = position_with_limit(2, &[9, 8, 7, 6, 5], true);
+        let watched: Vec<_> = position
+            .watches()
+            .into_iter()
+            .map(|watch| watch.keys)
+            .collect();
+        assert_eq!(watched, [9, 5, 6].map(|token| KeyRange::Key(kv(token).key)));
     }
 
     #[test]

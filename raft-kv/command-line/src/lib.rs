@@ -4,6 +4,7 @@
 
 pub mod advice;
 pub mod documentation;
+pub mod duration;
 pub mod environment;
 pub mod quoting;
 

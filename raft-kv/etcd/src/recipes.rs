@@ -90,14 +90,7 @@ impl Drop for QueuedKey {
             return;
         }
 
-        let own = self.own();
-        let delete = Delete {
-            keys: KeyRange::Key(own.key.clone()),
-            want_previous: false,
-        };
-        let is_last_write = Condition::mod_revision(own.key.clone(), own.mod_revision);
-        let leaving = Operation::Delete(delete, vec![is_last_write]);
-
+        let leaving = lock_queue::delete_unless_rewritten(self.own());
         let client = self.client.clone();
         let draining = self.draining.clone();
         tokio::spawn(async move {
@@ -155,7 +148,7 @@ impl QueuedKey {
                 Turn::Lost | Turn::Waiting => {}
             }
 
-            let is_first = self.contender.position().is_first();
+            let has_turn = self.contender.position().has_turn();
             tokio::select! {
                 biased;
                 advanced = self.contender.advance() => match advanced {
@@ -164,7 +157,7 @@ impl QueuedKey {
                     Err(WatchError::Unavailable(_)) => sleep(PAUSE).await,
                     Err(error) => return Err(error.into()),
                 },
-                Ok(()) = renewals.changed(), if is_first => {}
+                Ok(()) = renewals.changed(), if has_turn => {}
             }
         }
     }
@@ -221,24 +214,25 @@ async fn enter(call: Call, name: Bytes, lease: i64, value: Bytes) -> Result<Queu
     };
 
     let entry = Entry {
-        key: lock_queue::key(&name, lease),
+        key: lock_queue::key(&name, 1, lease),
         name,
         lease,
         value,
         only_if_free: false,
+        limit: None,
     };
     let (header, reply) = execute(&call.client, entry.rewriting_transaction()).await?;
     let (position, value) = match entry.entered(&reply) {
         Some(Entered::Created(position)) => (position, entry.value),
         Some(Entered::Found { position, value }) => (position, value),
-        Some(Entered::Taken { .. }) | None => return Err(UNEXPECTED),
+        Some(Entered::Taken { .. } | Entered::OtherLimit { .. }) | None => return Err(UNEXPECTED),
     };
 
     // The client may wait for as long as it likes.
     let client = call.lasting().client;
     Ok(QueuedKey {
         // Another call with the same lease may hold the lock (rule 2).
-        is_kept: !reply.succeeded && position.is_first(),
+        is_kept: !reply.succeeded && position.has_turn(),
         contender: Contender::new(client.clone(), position),
         client,
         entered: header,
@@ -259,7 +253,7 @@ async fn acquire(
     let entered = tokio::spawn(enter(call.clone(), name.clone(), lease, value.clone()));
     let mut queued = entered.await.map_err(|_| UNEXPECTED)??;
     // As in etcd, the client itself knows how long its lease lasts.
-    if queued.contender.position().is_first() {
+    if queued.contender.position().has_turn() {
         return Ok((queued.entered, queued));
     }
 
@@ -440,7 +434,7 @@ pub(crate) async fn resign(call: Call, request: ResignRequest) -> Result<ResignR
 }
 
 pub(crate) async fn leader(call: Call, request: LeaderRequest) -> Result<LeaderResponse, Status> {
-    let first = lock_queue::holder_query(&request.name);
+    let first = lock_queue::front_query(&request.name, 1);
     let (header, found) = read(&call.client, first, false).await?;
     let leader = found.kvs.into_iter().next().ok_or(ELECTION_NO_LEADER)?;
     Ok(LeaderResponse {
@@ -498,6 +492,7 @@ mod tests {
             lease: 1,
             value: Bytes::new(),
             only_if_free: false,
+            limit: None,
         };
         let own = KeyValue {
             key: entry.key.clone(),

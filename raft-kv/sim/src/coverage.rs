@@ -169,6 +169,10 @@ marks! {
     LockHeld,
     /// A lock passed from one client to another.
     LockHandedOver,
+    /// Several clients held a semaphore at the same time.
+    SemaphoreShared,
+    /// A client at the back of a semaphore's queue knew only some of the older keys.
+    SemaphoreBack,
     /// A guarded write was refused, because the client had lost the lock.
     FormerHolder,
     /// A holder was told that another client deleted its key.

@@ -74,6 +74,8 @@ async fn history(
     shown: Option<Revision>,
 ) -> Result<String, Error> {
     let mut rows = String::new();
+    // Each version with the revision at which it was read.
+    let mut versions: Vec<(KeyValue, Revision)> = Vec::new();
     let mut older = Some(version.history);
     let mut end = String::new();
 
@@ -81,12 +83,12 @@ async fn history(
         let Some(revision) = older.take() else { break };
         match reader.get(&version.key, revision).await {
             Ok(Some(kv)) => {
-                rows += &row(version, &kv, revision, shown);
                 older = (kv.version > 1).then(|| kv.mod_revision - 1);
                 if older.is_none() {
                     let command = show::command_for("history", &version.key);
                     end = format!("To see whether it existed before: {command}");
                 }
+                versions.push((kv, revision));
             }
             Ok(None) => {
                 if revision == 0
@@ -106,6 +108,14 @@ async fn history(
             }
             Err(error) => return Err(error),
         }
+    }
+
+    for (position, (kv, read_at)) in versions.iter().enumerate() {
+        let value = match versions.get(position + 1) {
+            Some((previous, _)) => show::changed_part(&kv.value, &previous.value),
+            None => show::preview(&kv.value),
+        };
+        rows += &row(version, kv, &value, *read_at, shown);
     }
 
     let starting_at = |history| {
@@ -133,7 +143,13 @@ async fn history(
     ))
 }
 
-fn row(version: &Version, kv: &KeyValue, read_at: Revision, shown: Option<Revision>) -> String {
+fn row(
+    version: &Version,
+    kv: &KeyValue,
+    value: &str,
+    read_at: Revision,
+    shown: Option<Revision>,
+) -> String {
     let revision = kv.mod_revision;
     // The revision that wrote the value may be compacted.
     let target = View::Key(Version {
@@ -148,9 +164,8 @@ fn row(version: &Version, kv: &KeyValue, read_at: Revision, shown: Option<Revisi
     };
 
     format!(
-        "<tr class=\"{class}\"><td>{link}</td><td>{}</td><td>{}</td><td>{}</td></tr>\n",
+        "<tr class=\"{class}\"><td>{link}</td><td>{}</td><td>{value}</td><td>{}</td></tr>\n",
         kv.version,
-        show::preview(&kv.value),
         show::size(&kv.value)
     )
 }

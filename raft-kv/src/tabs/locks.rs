@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use std::ops::ControlFlow;
 
 use bytes::Bytes;
-use raft_kv_api::{KeyValue, Query};
+use raft_kv_api::KeyValue;
 use raft_kv_client::raw::lock_queue;
 use raft_node_http::html::{command, count, with_separators};
 
@@ -18,8 +18,8 @@ use super::{Error, search, show};
 
 /// The most locks in the list.
 const LOCKS_MAX: usize = 25;
-/// The most clients that are shown of each lock, including its holder.
-const CLIENTS_MAX: u64 = 6;
+/// The most waiting clients that are shown of each lock.
+const WAITERS_MAX: usize = 5;
 
 /// Draws the locks, starting with the key `from`.
 pub(super) async fn draw(reader: &Reader, from: &Bytes) -> Result<String, Error> {
@@ -66,13 +66,22 @@ pub(super) async fn draw(reader: &Reader, from: &Bytes) -> Result<String, Error>
     Ok(format!("<h2>{found}{scope}</h2>{list}{pager}"))
 }
 
-/// The rows of a lock: its holder, then the clients that wait, in the order of their turns.
+/// The rows of a lock: its holders, then the clients that wait, in the order of their turns.
 async fn lock(reader: &Reader, name: &[u8]) -> Result<String, Error> {
-    let query = Query {
-        limit: CLIENTS_MAX,
-        ..lock_queue::holder_query(name)
+    let front = |limit| reader.query(lock_queue::front_query(name, limit + WAITERS_MAX));
+    let mut queue = front(1).await?;
+    let limit = queue
+        .kvs
+        .first()
+        .map_or(1, |kv| lock_queue::limit(name, &kv.key));
+    if limit > 1 {
+        queue = front(limit).await?;
+    }
+    let holders = lock_queue::holder_count(name, &queue.kvs);
+    let holds = match limit {
+        1 => "● holds it".to_owned(),
+        _ => format!("● holds 1 of {limit}"),
     };
-    let queue = reader.query(query).await?;
     let folder = View::Folder(lock_queue::keys(name).start().clone());
 
     let mut rows = String::new();
@@ -80,11 +89,12 @@ async fn lock(reader: &Reader, name: &[u8]) -> Result<String, Error> {
         let cells = client(kv);
         rows += &if position == 0 {
             let name = folder.link(&show::short(name));
-            format!(
-                r#"<tr class="holder"><th scope="row">{name}</th><td>● holds it</td>{cells}</tr>"#
-            )
+            format!(r#"<tr class="holder"><th scope="row">{name}</th><td>{holds}</td>{cells}</tr>"#)
+        } else if position < holders {
+            format!(r#"<tr class="holder"><td></td><td>{holds}</td>{cells}</tr>"#)
         } else {
-            format!(r#"<tr class="waiter"><td></td><td>waits, no. {position}</td>{cells}</tr>"#)
+            let number = position - holders + 1;
+            format!(r#"<tr class="waiter"><td></td><td>waits, no. {number}</td>{cells}</tr>"#)
         };
     }
 

@@ -65,6 +65,33 @@ pub(super) fn preview(value: &[u8]) -> String {
     }
 }
 
+/// Like [`preview`], but a text begins near its first difference from the previous value.
+pub(super) fn changed_part(value: &[u8], previous: &[u8]) -> String {
+    let Some(text) = as_text(value).filter(|_| value != previous) else {
+        return preview(value);
+    };
+
+    let common = value
+        .iter()
+        .zip(previous)
+        .take_while(|(ours, theirs)| ours == theirs)
+        .count();
+    let (before, _) = text.split_at(text.floor_char_boundary(common));
+    let line_start = before.rfind('\n').map_or(0, |end| end + 1);
+    let near = text.floor_char_boundary(common.saturating_sub(SHORT_BYTES_MAX / 2));
+    let (skipped, shown) = text.split_at(line_start.max(near));
+
+    let line = skipped.matches('\n').count() + 1;
+    match (skipped, shown) {
+        ("", _) => preview(value),
+        (_, "") => format!("<i>ends before line {line}</i>"),
+        _ => format!(
+            "<i>differs from line {line} on:</i> {}",
+            preview(shown.as_bytes())
+        ),
+    }
+}
+
 /// The value of a key, as text or as hexadecimal numbers. If it is long, says how to get the rest.
 pub(super) fn value(key: &[u8], value: &[u8]) -> String {
     if value.is_empty() {
@@ -200,6 +227,16 @@ mod tests {
         assert_eq!(lines("<\n\tb\r\n"), "&lt;\n\tb\\x0d\n");
         assert_eq!(short(b"a b  "), r"<bdi>a b\x20\x20</bdi>");
         assert!(hex_dump(b"\0<").ends_with("  ·&lt;\n"));
+    }
+
+    #[test]
+    fn a_version_shows_its_first_changed_line() {
+        let html = changed_part(b"a\nb\n  port 90\nd\n", b"a\nb\n  port 80\nd\n");
+        assert_eq!(html, "<i>differs from line 3 on:</i> <bdi>port 90 d</bdi>");
+        assert_eq!(changed_part(b"a\n", b"a\nb\n"), "<i>ends before line 2</i>");
+        let long = |end: &str| "x".repeat(500) + end;
+        assert!(changed_part(long("1").as_bytes(), long("2").as_bytes()).ends_with("x1</bdi>"));
+        assert_eq!(changed_part(b"new", b"old"), "<bdi>new</bdi>");
     }
 
     #[test]

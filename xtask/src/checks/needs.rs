@@ -19,7 +19,7 @@ struct Need {
     advice: &'static str,
 }
 
-const NEEDS: [Need; 25] = [
+const NEEDS: [Need; 26] = [
     Need {
         name: "aarch64-gcc",
         probe: "echo '#include <stdio.h>' | aarch64-linux-gnu-gcc -E -",
@@ -119,6 +119,11 @@ const NEEDS: [Need; 25] = [
         name: "promtool",
         probe: "command -v promtool",
         advice: "install promtool, from the package prometheus",
+    },
+    Need {
+        name: "python3",
+        probe: "python3 --version",
+        advice: "install the package python3",
     },
     Need {
         name: "qemu",

@@ -52,8 +52,7 @@ fn the_page_shows_nodes_and_kills_one() {
         "{roles}[{leader} - 1] === 'Node {leader} stopped'"
     ));
     cluster.line_that_begins(&format!("killed n{leader}"));
-    let names_another =
-        r"/Works.* node (\d) leads/.exec(document.querySelector('#verdict').textContent)?.[1]";
+    let names_another = r"/(?:Healthy|Degraded): node (\d) leads/.exec(document.querySelector('#verdict').textContent)?.[1]";
     browser.wait_until(&format!(
         "![undefined, '{leader}'].includes({names_another})"
     ));

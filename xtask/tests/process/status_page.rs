@@ -29,11 +29,14 @@ fn the_status_page_follows_the_cluster() {
     cluster.start(1).unwrap();
     cluster.start(2).unwrap();
     cluster.wait_ready(WAIT_TIMEOUT).unwrap();
-    wait_for_verdict(&browser, r"● Works: node \d leads, 3 of 3 voters answer");
+    wait_for_verdict(&browser, r"● Healthy: node \d leads, 3 of 3 voters answer");
     browser.wait_until("document.querySelectorAll('.findings li').length === 0");
 
     cluster.kill(1);
-    wait_for_verdict(&browser, r"▲ Works: node [23] leads, 2 of 3 voters answer");
+    wait_for_verdict(
+        &browser,
+        r"▲ Degraded: node [23] leads, 2 of 3 voters answer",
+    );
     let finding = "document.querySelector('.findings')?.innerText";
     browser.wait_until(&format!("{finding}.includes('ode 1 does not answer')"));
     browser.wait_until(&format!(

@@ -13,6 +13,7 @@ use serde_json::{Value, json};
 
 use crate::failure::{Exit, Failure, Outcome};
 use crate::output::{Output, printable, table};
+use crate::values::format_time;
 
 /// The names of users end with this.
 const ANY_USER: &str = "user.raft-kv.internal";
@@ -175,7 +176,5 @@ pub(super) fn hosts(info: &CertificateInfo) -> Vec<String> {
 
 /// Formats a Unix time, such as `2027-12-20T14:31:00Z`.
 fn time(seconds: u64) -> String {
-    let time = date_time_ymd(1970, 1, 1) + Duration::from_secs(seconds);
-    let (hour, minute, second) = time.to_hms();
-    format!("{}T{hour:02}:{minute:02}:{second:02}Z", time.date())
+    format_time(date_time_ymd(1970, 1, 1) + Duration::from_secs(seconds))
 }

@@ -56,7 +56,7 @@ pub(crate) struct DeleteArgs {
     #[command(flatten)]
     lock: LockCondition,
     /// Print the previous value too
-    #[arg(long)]
+    #[arg(long, alias = "prev-kv")]
     prev: bool,
 }
 

@@ -5,7 +5,7 @@
 //! 3. It writes the records, with one transaction for each batch.
 //!
 //! It never writes a key that has its value already. So the same command continues an import that
-//! has failed.
+//! has failed. `import --sync` works differently: see [`sync()`].
 
 mod batch;
 mod input;
@@ -24,6 +24,7 @@ use serde_json::{Value, json};
 
 use self::batch::{Pair, State};
 use self::input::{Input, InputBuilder};
+use super::past::sync::{SyncRequest, sync};
 use super::past::undo::{Capacity, history_bytes, is_compacted};
 use crate::context::Context;
 use crate::failure::{Exit, Failure, Outcome};
@@ -31,16 +32,17 @@ use crate::key_file;
 use crate::key_source;
 use crate::output::{DisplayKey, note};
 use crate::progress;
-use crate::values::{note_no_match, optional_prefix};
+use crate::values::{note_no_match, optional_prefix, revision};
 
 /// The most old values that are read at the same time.
 const READS_MAX: usize = 32;
 const CONFLICT_HINT: &str = "--overwrite replaces such keys, and --skip-existing keeps them";
 
-/// Import keys and values from a file that `export` wrote
+/// Import keys from a file or a directory, or make a prefix equal to it
 ///
-/// The JSON of `range`, `get` and `delete --prev` works too, and so do lines such as
-/// {"key": "a", "value": "1"}.
+/// A file is the output of `export`. The JSON of `range`, `get` and `delete --prev` works too, and so
+/// do lines such as {"key": "a", "value": "1"}. In a directory, each file is a value, and its key is
+/// PREFIX and its path. Names that begin with .git are skipped.
 ///
 /// The whole input is checked first. Nothing is written if it is invalid or truncated, or if a key
 /// already exists with a different value. No key is deleted. Keys that had a lease are skipped, so
@@ -48,17 +50,22 @@ const CONFLICT_HINT: &str = "--overwrite replaces such keys, and --skip-existing
 ///
 /// A large import is not atomic. If it fails midway, run it again: it skips the keys that already
 /// have the right value. --timeout applies to each request, not to the whole command.
+///
+/// With --sync, show the differences, ask for confirmation, and then create, change and delete keys
+/// in one revision. Up to 10,000 keys with 1.5 MiB may differ. Keys with a lease stay as they are.
+/// Exit with status 4 if a dry run finds differences, or if the prefix changes after the preview.
 #[derive(Args, Debug)]
 #[command(after_help = "\
 Example:
   raft-cli import app.jsonl
   raft-cli import app.jsonl --overwrite --dry-run      count what would change
-  gzip -dc all.jsonl.gz | raft-cli import --prefix app/")]
+  gzip -dc all.jsonl.gz | raft-cli import --prefix app/
+  raft-cli import config/ --prefix app/ --sync         make app/ equal to the directory")]
 pub(crate) struct ImportArgs {
-    /// File to read, or - for standard input
+    /// File or directory to read, or - for standard input
     #[arg(default_value = "-")]
     file: PathBuf,
-    /// Import only keys that start with PREFIX [default: all keys]
+    /// Import only keys that start with PREFIX; for a directory, put PREFIX before each path
     #[arg(long, value_name = "PREFIX", value_parser = optional_prefix())]
     prefix: Option<OsString>,
     /// Replace keys that exist with another value or with a lease
@@ -67,9 +74,21 @@ pub(crate) struct ImportArgs {
     /// Keep keys that exist with another value
     #[arg(long, conflicts_with = "overwrite")]
     skip_existing: bool,
-    /// Check the input and count the changes, but write nothing
+    /// Make the prefix equal to the input atomically, and delete its other keys
+    #[arg(long, requires = "prefix", conflicts_with_all = ["overwrite", "skip_existing"])]
+    sync: bool,
+    /// Check the input and report the changes, but write nothing
     #[arg(long)]
     pub(super) dry_run: bool,
+    /// With --sync: do not ask for confirmation
+    #[arg(short, long, requires = "sync", conflicts_with_all = ["overwrite", "skip_existing"])]
+    yes: bool,
+    /// With --sync: print no values, for example to keep secrets out of a log
+    #[arg(long, requires = "sync", conflicts_with_all = ["overwrite", "skip_existing"])]
+    keys_only: bool,
+    /// With --sync: fail if the prefix has changed after this revision, such as that of a dry run
+    #[arg(long, value_name = "REVISION", value_parser = revision, requires = "sync", conflicts_with_all = ["overwrite", "skip_existing"])]
+    if_unchanged_since: Option<Revision>,
 }
 
 /// What to do with a key that exists with another value, or with a lease.
@@ -81,6 +100,14 @@ enum OnConflict {
 }
 
 impl ImportArgs {
+    fn prefix(&self) -> Bytes {
+        self.prefix
+            .clone()
+            .unwrap_or_default()
+            .into_encoded_bytes()
+            .into()
+    }
+
     fn on_conflict(&self) -> OnConflict {
         if self.overwrite {
             OnConflict::Overwrite
@@ -93,7 +120,27 @@ impl ImportArgs {
 }
 
 pub(super) async fn import(context: &mut Context, args: ImportArgs) -> Outcome {
-    let (mut input, leased) = read_input(context, &args)?;
+    if args.sync {
+        let request = SyncRequest {
+            input: &args.file,
+            prefix: args.prefix(),
+            is_confirmed: args.yes,
+            is_dry_run: args.dry_run,
+            hides_values: args.keys_only,
+            if_unchanged_since: args.if_unchanged_since,
+        };
+        return sync(context, request).await;
+    }
+
+    let outcome = add_keys(context, &args).await;
+    if args.dry_run || args.prefix.is_none() {
+        return outcome;
+    }
+    outcome.map_err(|failure| failure.needs_read_and_write(&KeyRange::Prefix(args.prefix())))
+}
+
+async fn add_keys(context: &mut Context, args: &ImportArgs) -> Outcome {
+    let (mut input, leased) = read_input(context, args)?;
     let client = context.patient_client();
     let on_conflict = args.on_conflict();
 
@@ -123,12 +170,12 @@ pub(super) async fn import(context: &mut Context, args: ImportArgs) -> Outcome {
 
 /// Reads and checks the whole input. Also returns how many keys it has skipped for their leases.
 fn read_input(context: &Context, args: &ImportArgs) -> Result<(Input, u64), Failure> {
-    let prefix = Bytes::from(args.prefix.clone().unwrap_or_default().into_encoded_bytes());
+    let prefix = args.prefix();
     let mut builder = InputBuilder::new();
     let mut leased = 0;
     let mut first_leased = None;
 
-    key_source::read(context, &args.file, |record| {
+    key_source::read(context, &args.file, &prefix, |record| {
         if !record.key.starts_with(&prefix) {
             return Ok(());
         }

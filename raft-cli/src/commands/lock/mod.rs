@@ -1,10 +1,12 @@
 //! `lock`: holds a lock, alone or while a command runs. `elect` uses it too.
 //!
 //! `command` runs a command under the lock, and catches signals. Windows has `no_command.rs`
-//! in its place.
+//! in its place. `detached` is `--lease`, and `waiting` tells a person what the command waits for.
 
 #[cfg_attr(windows, path = "no_command.rs")]
 mod command;
+mod detached;
+mod waiting;
 
 use std::ffi::OsString;
 use std::io;
@@ -12,17 +14,23 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use clap::Args;
+use clap::builder::RangedU64ValueParser;
+use raft_kv_client::api::{KeyValue, LeaseId, Token};
 use raft_kv_client::{Acquire, Lock, LockError, raw};
+use raft_kv_command_line::quoting::quote;
 use serde_json::json;
+use time::OffsetDateTime;
 use tokio::time::{Instant, timeout};
 
 use self::command::Signals;
 pub(crate) use self::command::run_helper;
-use crate::context::Context;
+use crate::context::{Context, status_of_signal};
 use crate::failure::{Exit, Failure, refused_write};
 use crate::output::{Output, add, bytes_json};
 use crate::system;
-use crate::values::{duration, ends_with_separator, format_lease_id, name, ttl};
+use crate::values::{
+    duration, ends_with_separator, format_lease_id, format_time, lease_id, name, ttl,
+};
 
 /// Exit statuses in addition to those of the command. `env`, `nice` and `timeout` use the same.
 const NOT_ACQUIRED: u8 = 124;
@@ -31,10 +39,16 @@ const FAILED: u8 = 125;
 /// How long the process may take to end the lease of a lost lock.
 const ABANDON_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Hold a distributed lock while a command runs
+/// Hold a distributed lock or semaphore while a command runs
 ///
-/// Waiting clients get the lock in the order in which they asked. Without COMMAND, print the
-/// fencing token and hold the lock until SIGINT (Ctrl-C), SIGTERM or SIGHUP.
+/// Waiting clients get the lock in the order in which they asked. A lock is not reentrant. Without
+/// COMMAND, print the fencing token and hold the lock until SIGINT (Ctrl-C), SIGTERM or SIGHUP.
+///
+/// With --limit N, up to N clients hold the lock at the same time. All of them must give the same N.
+///
+/// With --lease ID, wait for the lock, print the token and exit. The lock stays held until --release,
+/// or until the lease ends; `raft-cli lease keep-alive ID` renews it. NAME and ID identify the
+/// holder, so it is safe to repeat either step, and each host needs its own lease.
 ///
 /// The environment variables RAFT_LOCK_NAME, RAFT_LOCK_KEY and RAFT_LOCK_TOKEN describe the lock to
 /// COMMAND. RAFT_ENDPOINTS, RAFT_TLS_DIR, RAFT_TOKEN_FILE and RAFT_TUNNEL tell it how to reach the
@@ -48,8 +62,8 @@ const ABANDON_TIMEOUT: Duration = Duration::from_secs(1);
 /// `raft-cli put --if-lock KEY:TOKEN`.
 ///
 /// The lock is the key NAME/LEASE, as with `etcdctl lock`. All keys under NAME/ belong to the
-/// lock. Do not use NAME/... for other keys, or as the name of another lock or election. `raft-cli
-/// locks` shows who holds a lock, and who waits for it.
+/// lock, so it needs the permission rw:NAME/*. Do not use NAME/... for other keys, or as the name of
+/// another lock or election. `raft-cli locks` shows who holds a lock, and who waits for it.
 ///
 /// --timeout limits how long the cluster may take to answer. --wait limits how long to wait for
 /// the lock.
@@ -58,6 +72,7 @@ const ABANDON_TIMEOUT: Duration = Duration::from_secs(1);
 Exit status without COMMAND: as for other commands, and
   4    another client holds the lock (--try)
   5    timed out waiting for the lock (--wait)
+  9    other clients use another --limit
 Exit status with COMMAND: that of the command, 128+N if signal N ended it, or
   124  the lock was not acquired (--try, --wait)
   125  raft-cli failed, or the lock was lost
@@ -66,13 +81,29 @@ Exit status with COMMAND: that of the command, 128+N if signal N ended it, or
 
 Example:
   raft-cli lock reports --try -- ./report.sh
+  raft-cli lock migrations --limit 3 -- ./migrate.sh
+  id=$(raft-cli lease grant 30m) && raft-cli lock deploy --lease $id
+  raft-cli lock deploy --lease $id --release
   raft-cli lock deploy --ttl 30s --wait 5m -- sh -c 'raft-cli put version 7 --if-lock \"$RAFT_LOCK_KEY:$RAFT_LOCK_TOKEN\"'")]
 pub(crate) struct LockArgs {
     /// Name of the lock
     #[arg(value_parser = name())]
     name: OsString,
+    /// Let up to N clients hold the lock at the same time, as a semaphore (maximum 200)
+    #[arg(long, value_name = "N", default_value_t = 1, value_parser = limit())]
+    limit: usize,
+    /// Keep the lock after exiting, for as long as this lease from `lease grant` lives
+    #[arg(long, value_name = "ID", value_parser = lease_id, conflicts_with_all = ["ttl", "command"])]
+    lease: Option<LeaseId>,
+    /// Release the lock of --lease, if that holds it or waits for it; the lease lives on
+    #[arg(long, requires = "lease", conflicts_with_all = ["ttl", "command", "try_once", "wait"])]
+    pub(crate) release: bool,
     #[command(flatten)]
     hold: HoldArgs,
+}
+
+fn limit() -> RangedU64ValueParser<usize> {
+    RangedU64ValueParser::new().range(1..=raw::lock_queue::LIMIT_MAX as u64)
 }
 
 /// Options for acquiring and holding a lock.
@@ -100,13 +131,23 @@ pub(super) struct Request {
     pub(super) name: OsString,
     /// The value to publish. None for a lock.
     pub(super) value: Option<OsString>,
+    /// The most clients that hold it at the same time.
+    pub(super) limit: usize,
     pub(super) hold: HoldArgs,
 }
 
 pub(crate) async fn lock(context: &mut Context, args: LockArgs) -> ExitResult {
-    let LockArgs { name, hold } = args;
-    let value = None;
-    Request { name, value, hold }.run(context).await
+    let request = Request {
+        name: args.name,
+        value: None,
+        limit: args.limit,
+        hold: args.hold,
+    };
+    match args.lease {
+        Some(lease) if args.release => request.release_detached(context, lease).await,
+        Some(lease) => request.acquire_detached(context, lease).await,
+        None => request.run(context).await,
+    }
 }
 
 impl Request {
@@ -160,36 +201,101 @@ impl Request {
         }
     }
 
-    /// Waits for the lock. If a signal arrives first, leaves the queue.
-    async fn acquire(&self, context: &Context, signals: &mut Signals) -> Result<Acquired, Failure> {
-        let bytes = |word: &OsString| Bytes::from(word.clone().into_encoded_bytes());
-        let mut acquire: Acquire = context
-            .patient_client()
-            .lock(bytes(&self.name))
-            .ttl(self.hold.ttl);
+    fn name_bytes(&self) -> Bytes {
+        Bytes::copy_from_slice(self.name.as_encoded_bytes())
+    }
+
+    /// The request for the client library.
+    fn options(&self, context: &Context) -> Acquire {
         // Clients that find the lock taken show this value.
-        acquire = acquire.value(match &self.value {
-            Some(value) => bytes(value),
-            None => describe_holder().into(),
-        });
+        let value = match &self.value {
+            Some(value) => value.clone().into_encoded_bytes(),
+            None => describe_holder().into_bytes(),
+        };
+        let mut acquire = context
+            .patient_client()
+            .lock(self.name_bytes())
+            .limit(self.limit)
+            .ttl(self.hold.ttl)
+            .value(value);
         if let Some(wait) = self.hold.wait {
             acquire = acquire.wait(wait);
         }
         if self.hold.try_once {
             acquire = acquire.try_once();
         }
+        acquire
+    }
 
+    /// Waits for the lock. If a signal arrives first, leaves the queue.
+    async fn acquire(&self, context: &Context, signals: &mut Signals) -> Result<Acquired, Failure> {
         let mut interrupt = None;
         // A dropped future would leave the queue in a background task, which may not finish before
         // the process ends. `acquire_unless` waits for that.
         let interruption = async { interrupt = Some(signals.next().await) };
-        let result = acquire.acquire_unless(interruption).await;
+        let acquire = self.options(context).acquire_unless(interruption);
+        let result = self.report_waiting(context, acquire).await;
         match (result, interrupt) {
             (Ok(lock), _) => Ok(Acquired::Lock(Box::new(lock))),
             (Err(LockError::GivenUp), Some(signal)) => {
                 Ok(Acquired::Interrupted(status_of_signal(signal)))
             }
-            (Err(error), _) => Err(error.into()),
+            (Err(error), _) => Err(self.failure(error)),
+        }
+    }
+
+    /// Explains why the lock was not acquired or released.
+    fn failure(&self, error: LockError) -> Failure {
+        let message = error.to_string();
+        match error {
+            LockError::Taken { holder } => {
+                Failure::new(Exit::ConditionFailed, self.held_by(&holder))
+            }
+            LockError::OtherLimit { limit } => self.other_limit(limit),
+            LockError::TimedOut => Failure::new(Exit::TimedOut, message),
+            LockError::Blocked { .. } => Failure::new(Exit::Other, message)
+                .hint("delete the key if nobody needs it, or choose another name for the lock"),
+            // The denied key has a new lease in each attempt, so allowing it would not help.
+            LockError::Refused(refusal) => refused_write(&refusal)
+                .needs_read_and_write(&raw::lock_queue::keys(&self.name_bytes())),
+            LockError::Unavailable(failure) => Failure::unavailable(&failure),
+            _ => Failure::new(Exit::Other, message),
+        }
+    }
+
+    fn other_limit(&self, limit: usize) -> Failure {
+        let shown = format!("`raft-cli locks {}` shows them", quote(&self.name));
+        // This may be one client of etcd behind many with the right limit.
+        if limit == 1 {
+            let message = format!(
+                "other clients hold or wait for this lock with the limit 1, not {}",
+                self.limit
+            );
+            return Failure::new(Exit::Refused, message)
+                .hint(format!("try again when they are done; {shown}"));
+        }
+
+        let message = format!(
+            "other clients use this lock with the limit {limit}, not {}",
+            self.limit
+        );
+        let advice = match self.value {
+            Some(_) => "choose another name for the election".to_owned(),
+            None => format!("use --limit {limit}, or wait until they are done"),
+        };
+        Failure::new(Exit::Refused, message).hint(format!("{advice}; {shown}"))
+    }
+
+    /// Says who holds the lock, given the oldest key of its queue.
+    fn held_by(&self, holder: &KeyValue) -> String {
+        let token = holder.create_revision;
+        let who = match str::from_utf8(&holder.value) {
+            Ok(who) if !who.is_empty() => who,
+            _ => "another client",
+        };
+        match self.limit {
+            1 => format!("the lock is held by {who}, with token {token}"),
+            limit => format!("all {limit} slots are held, the oldest by {who}, with token {token}"),
         }
     }
 
@@ -201,10 +307,12 @@ impl Request {
         mut signals: Signals,
     ) -> ExitResult {
         // Without its token, the lock is of no use.
-        if let Err(error) = self.print(&mut context.output, &lock) {
+        let output = &mut context.output;
+        if let Err(error) = self.print(output, &lock.key(), lock.token(), lock.lease().id()) {
             lock.release().await?;
             return Err(Failure::from(error).if_output_closed("the lock is released"));
         }
+        self.report_holding();
 
         tokio::select! {
             loss = until_lost(&lock) => {
@@ -222,20 +330,26 @@ impl Request {
         }
     }
 
-    fn print(&self, output: &mut Output, lock: &Lock) -> io::Result<()> {
+    fn print(
+        &self,
+        output: &mut Output,
+        key: &[u8],
+        token: Token,
+        lease: LeaseId,
+    ) -> io::Result<()> {
         if output.is_json() {
             let mut held = json!({
-                "name": bytes_json(lock.name()),
-                "key": bytes_json(&lock.key()),
-                "token": lock.token(),
-                "lease": format_lease_id(lock.lease().id()),
+                "name": bytes_json(&self.name_bytes()),
+                "key": bytes_json(key),
+                "token": token,
+                "lease": format_lease_id(lease),
             });
             if let Some(value) = &self.value {
                 add(&mut held, "value", bytes_json(value.as_encoded_bytes()));
             }
             output.json(&held)?;
         } else {
-            output.line(lock.token())?;
+            output.line(token)?;
         }
         // A script may wait for the token, while this process continues to hold the lock.
         output.flush()
@@ -293,9 +407,13 @@ fn cannot(what: &str, error: io::Error) -> Failure {
     Failure::new(Exit::Other, format!("cannot {what}: {error}"))
 }
 
-/// Tells other clients who holds the lock: the machine and the process.
+/// Tells other clients who has asked for the lock, and when.
 fn describe_holder() -> String {
-    format!("{}:{}", system::host_name(), std::process::id())
+    let host = system::host_name();
+    let process = std::process::id();
+    let user = system::user_name();
+    let now = format_time(OffsetDateTime::now_utc());
+    format!("{host}:{process} ({user}, asked at {now})")
 }
 
 /// The result of waiting for a lock.
@@ -303,11 +421,6 @@ enum Acquired {
     Lock(Box<Lock>),
     /// A signal arrived first. This is the exit status.
     Interrupted(u8),
-}
-
-/// The exit status of a process that a signal ended, as a shell reports it.
-fn status_of_signal(signal: i32) -> u8 {
-    u8::try_from(128 + signal).unwrap_or(u8::MAX)
 }
 
 /// Lets signals end this process again. The caught ones are no longer handled, and writing the last
@@ -322,28 +435,4 @@ fn report_failure(context: &mut Context, failure: Failure, status: u8) -> ExitRe
     end_at_signals(context);
     failure.answered().print(&mut context.output)?;
     Ok(status)
-}
-
-impl From<LockError> for Failure {
-    fn from(error: LockError) -> Failure {
-        let message = error.to_string();
-        match error {
-            LockError::Taken { holder } => {
-                let message = match std::str::from_utf8(&holder.value) {
-                    Ok(name) if !name.is_empty() => {
-                        let token = holder.create_revision;
-                        format!("the lock is held by {name}, with token {token}")
-                    }
-                    _ => message,
-                };
-                Failure::new(Exit::ConditionFailed, message)
-            }
-            LockError::TimedOut => Failure::new(Exit::TimedOut, message),
-            LockError::Blocked { .. } => Failure::new(Exit::Other, message)
-                .hint("delete the key if nobody needs it, or choose another name for the lock"),
-            LockError::Refused(refusal) => refused_write(&refusal),
-            LockError::Unavailable(failure) => Failure::unavailable(&failure),
-            _ => Failure::new(Exit::Other, message),
-        }
-    }
 }

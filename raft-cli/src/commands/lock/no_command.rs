@@ -7,6 +7,7 @@ use std::ffi::OsString;
 use std::io;
 use std::process::ExitCode;
 
+use futures_util::FutureExt;
 use raft_kv_client::Lock;
 
 use super::{ExitResult, Request};
@@ -46,5 +47,10 @@ impl Signals {
     /// Waits for a signal, and returns its number.
     pub(super) async fn next(&mut self) -> i32 {
         self.0.next().await
+    }
+
+    /// The number of a signal that has arrived already.
+    pub(super) fn arrived(&mut self) -> Option<i32> {
+        self.next().now_or_never()
     }
 }

@@ -2,7 +2,6 @@
 //!
 //! Both states are read in the order of their keys, so only one reply of each is in memory.
 
-use std::borrow::Cow;
 use std::cmp::Ordering;
 use std::collections::VecDeque;
 use std::io;
@@ -14,7 +13,8 @@ use serde_json::{Value, json};
 
 use crate::failure::Failure;
 use crate::many_keys::Pages;
-use crate::output::{Output, add, bytes_json, shortened};
+use crate::output::{Output, add, bytes_json};
+use crate::review::{TextChange, excerpt};
 use crate::spool::SpoolReader;
 
 /// The keys of a state that are not read yet.
@@ -42,7 +42,7 @@ impl State {
                 create_revision: 0,
                 mod_revision: 0,
                 version: 0,
-                lease: 0,
+                lease: put.lease,
             })),
         }
     }
@@ -134,11 +134,14 @@ pub(super) struct Difference {
     pub(super) new_has_lease: bool,
 }
 
-/// How much of the values to print.
+/// How to print values as text. JSON has them whole, unless they are omitted.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Values {
+    /// Their exact bytes, for a script.
     Whole,
-    /// Only their start, unless the output is JSON.
+    /// Like `Whole`, but a text with several lines is a unified diff.
+    Reviewable,
+    /// Like `Reviewable`, but other long values are shortened.
     Shortened,
     Omitted,
 }
@@ -170,14 +173,33 @@ impl Difference {
             return output.json(&object);
         }
 
-        let existing = self.old.iter().chain(&self.new);
-        let values: Vec<Cow<'_, [u8]>> = match values {
-            Values::Whole => existing.map(|value| Cow::from(value.as_ref())).collect(),
-            Values::Shortened => existing.map(|value| shortened(value)).collect(),
-            Values::Omitted => Vec::new(),
-        };
-        let mut fields: Vec<&[u8]> = vec![action.as_bytes(), &self.key];
-        fields.extend(values.iter().map(AsRef::as_ref));
+        let old = self.old.as_deref();
+        let new = self.new.as_deref();
+        let mut fields = vec![action.as_bytes(), &self.key];
+        if matches!(values, Values::Reviewable | Values::Shortened)
+            && let Some(change) = TextChange::of(old, new)
+        {
+            output.fields(&fields)?;
+            // A long new text would push the other changes off the screen.
+            let is_whole_text = old.is_none() || new.is_none();
+            if values == Values::Shortened && is_whole_text {
+                return change.print_start(output, &self.key);
+            }
+            return change.print(output, &self.key);
+        }
+
+        let excerpts;
+        match values {
+            Values::Whole | Values::Reviewable => fields.extend(old.into_iter().chain(new)),
+            Values::Shortened => {
+                excerpts = [
+                    old.map(|old| excerpt(old, new)),
+                    new.map(|new| excerpt(new, old)),
+                ];
+                fields.extend(excerpts.iter().flatten().map(Vec::as_slice));
+            }
+            Values::Omitted => {}
+        }
         output.fields(&fields)
     }
 }

@@ -1,27 +1,18 @@
 //! `diff`.
 
-use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
-use bytes::Bytes;
 use clap::{ArgGroup, Args};
-use raft_kv_client::api::{KeyRange, Put, Revision};
+use raft_kv_client::api::{KeyRange, Revision};
 
 use super::comparison::{Comparison, State, Values};
 use super::selection::Selection;
+use super::sorted_input::SortedInput;
 use super::{check_exists, newest_revision};
 use crate::context::Context;
 use crate::failure::{Exit, Failure, Outcome};
-use crate::key_file;
-use crate::key_source;
 use crate::output::{DisplayKey, note};
-use crate::spool::{Spool, SpoolReader};
 use crate::values::revision;
-
-/// Limit on the memory for sorting a file whose keys are not in order.
-const SORTED_BYTES_MAX: usize = 64 << 20;
-/// The approximate memory for sorting a key, without the key and its value.
-const SORTED_OVERHEAD_BYTES: usize = 160;
 
 /// Compare keys at two revisions, or with a file
 ///
@@ -31,6 +22,8 @@ const SORTED_OVERHEAD_BYTES: usize = 160;
 ///   create  KEY  NEW-VALUE
 ///   change  KEY  OLD-VALUE  NEW-VALUE
 ///   delete  KEY  OLD-VALUE
+///
+/// At a terminal, a text with several lines follows its key as a unified diff.
 ///
 /// Leases are not compared. With --file, select only keys that the export covered, because all
 /// other keys would be reported as created.
@@ -50,7 +43,7 @@ pub(crate) struct DiffArgs {
     /// Take the old state from this revision
     #[arg(long, alias = "rev", value_name = "REVISION", value_parser = revision)]
     from: Option<Revision>,
-    /// Take the old state from a file that `export` wrote; - for standard input
+    /// Take the old state from a directory, or a file that `export` wrote; - for standard input
     #[arg(long, value_name = "FILE")]
     file: Option<PathBuf>,
     /// Take the new state from this revision [default: the newest]
@@ -59,6 +52,9 @@ pub(crate) struct DiffArgs {
     /// Print no values
     #[arg(long)]
     keys_only: bool,
+    /// Print unified diffs even if the output is not a terminal
+    #[arg(short, long, conflicts_with = "keys_only")]
+    unified: bool,
     /// Exit with status 4 if there are differences
     #[arg(long)]
     exit_code: bool,
@@ -67,6 +63,8 @@ pub(crate) struct DiffArgs {
 pub(crate) async fn diff(context: &mut Context, args: DiffArgs) -> Outcome {
     let values = if args.keys_only {
         Values::Omitted
+    } else if args.unified || context.output.is_terminal() {
+        Values::Reviewable
     } else {
         Values::Whole
     };
@@ -100,7 +98,7 @@ async fn compare(context: &Context, args: &DiffArgs) -> Result<Comparison, Failu
     let keys = args.selection.keys();
     // The file comes first, because a pipe may be slow, and the newest state should be recent.
     let file = match &args.file {
-        Some(path) => Some(read_sorted(context, path, &keys)?),
+        Some(path) => Some(read_file(context, path, &keys)?),
         None => None,
     };
 
@@ -110,69 +108,18 @@ async fn compare(context: &Context, args: &DiffArgs) -> Result<Comparison, Failu
     let to = args.to.unwrap_or(newest);
     check_exists(from.max(to), newest)?;
 
-    let old = file.map_or_else(|| State::at(&client, &keys, from), State::Spooled);
+    let old = file.unwrap_or_else(|| State::at(&client, &keys, from));
     Ok(Comparison::new(old, State::at(&client, &keys, to)))
 }
 
-/// Reads the selected keys of a file. An export is sorted already, so it can have any size.
-fn read_sorted(
-    context: &Context,
-    path: &Path,
-    keys: &KeyRange,
-) -> Result<SpoolReader<Put>, Failure> {
-    let mut spool = Spool::new();
-    let mut previous_key = Bytes::new();
-    let mut is_sorted = true;
-    let mut bytes = 0;
-
-    let exported = key_source::read(context, path, |record| {
-        if !keys.contains(&record.key) {
-            return Ok(());
-        }
-        is_sorted &= previous_key < record.key;
-        previous_key = record.key.clone();
-        bytes += record.key.len() + record.value.len() + SORTED_OVERHEAD_BYTES;
-        spool.push(&Put::new(record.key, record.value))
-    })?;
-
-    if let Some(prefix) = exported
-        && !is_within(keys, &prefix)
-    {
-        let prefix = DisplayKey(&prefix);
+/// Reads the selected keys of a file or directory.
+fn read_file(context: &Context, path: &Path, keys: &KeyRange) -> Result<State, Failure> {
+    let input = SortedInput::read(context, path, keys)?;
+    if let Some(prefix) = input.narrower_prefix(keys) {
+        let prefix = DisplayKey(prefix);
         note(format!(
             "the export has only keys that start with {prefix}, so all others count as created"
         ));
     }
-
-    let records = spool.into_reader()?;
-    if is_sorted {
-        return Ok(records);
-    }
-    if bytes > SORTED_BYTES_MAX {
-        let message = "the keys of the file are not in byte order, and too many to sort";
-        return Err(Failure::new(Exit::Refused, message)
-            .hint("compare fewer keys at a time, with a longer --prefix"));
-    }
-    sort(records)
-}
-
-/// Whether all selected keys start with a prefix.
-fn is_within(keys: &KeyRange, prefix: &[u8]) -> bool {
-    matches!(keys, KeyRange::Key(start) | KeyRange::Prefix(start) if start.starts_with(prefix))
-}
-
-/// Sorts records by key. Fails if a key occurs twice, as `import` does.
-fn sort(mut records: SpoolReader<Put>) -> Result<SpoolReader<Put>, Failure> {
-    let mut values = BTreeMap::new();
-    while let Some(record) = records.read()? {
-        if values.insert(record.key.clone(), record.value).is_some() {
-            return Err(key_file::repeated(&record.key));
-        }
-    }
-
-    let mut sorted = Spool::new();
-    for (key, value) in values {
-        sorted.push(&Put::new(key, value))?;
-    }
-    sorted.into_reader()
+    Ok(State::Spooled(input.records))
 }

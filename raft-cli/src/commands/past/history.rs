@@ -12,10 +12,11 @@ use super::mistakes::Mistakes;
 use super::replay::Replay;
 use super::selection::Selection;
 use super::{check_exists, check_order, newest_revision};
-use crate::commands::watch::{check_previous, print_event};
+use crate::commands::watch::{check_previous, print_event, text_change};
 use crate::context::Context;
 use crate::failure::{Failure, Outcome};
-use crate::output::{Output, bytes_json, note, shortened};
+use crate::output::{Output, bytes_json, note};
+use crate::review::excerpt;
 use crate::values::revision;
 
 /// How often to look for the oldest revision. It moves on while a busy node discards history.
@@ -24,8 +25,9 @@ const START_ATTEMPTS_MAX: u32 = 10;
 /// List the past changes of keys, each with its revision
 ///
 /// Print one line per change, oldest first: the revision, `put` or `delete`, the key and the value.
-/// The history has no timestamps; use the audit log for those. At a terminal, long values are
-/// shortened; `get KEY --rev REVISION` prints a whole value.
+/// The history has no timestamps; use the audit log for those. At a terminal, a text with several
+/// lines is shown as a unified diff, and other long values are shortened. `get KEY --rev REVISION`
+/// prints a whole value.
 ///
 /// The history goes back to the last compaction. To undo revision 17 and all later ones, use
 /// `revert --to 16`.
@@ -51,7 +53,7 @@ pub(crate) struct HistoryArgs {
     #[arg(long)]
     summary: bool,
     /// Include the previous value; needs -o json
-    #[arg(long, conflicts_with = "summary")]
+    #[arg(long, alias = "prev-kv", conflicts_with = "summary")]
     prev: bool,
 }
 
@@ -107,11 +109,17 @@ pub(crate) async fn history(context: &mut Context, args: HistoryArgs) -> Outcome
 fn print_changes(context: &mut Context, update: &Update, with_previous: bool) -> Outcome {
     let is_brief = context.output.is_terminal() && !context.output.is_json();
 
-    for mut event in update.events.iter().cloned() {
-        if is_brief && let Event::Put { kv, .. } = &mut event {
-            kv.value = shortened(&kv.value).into_owned().into();
+    for event in &update.events {
+        match event {
+            Event::Put { kv, previous } if is_brief && text_change(event).is_none() => {
+                let revision = update.revision.to_string();
+                let value = excerpt(&kv.value, previous.as_ref().map(|kv| &kv.value[..]));
+                context
+                    .output
+                    .fields(&[revision.as_bytes(), b"put", &kv.key, &value])?;
+            }
+            _ => print_event(context, update.revision, event, with_previous)?,
         }
-        print_event(context, update.revision, &event, with_previous)?;
     }
     Ok(())
 }
@@ -126,7 +134,7 @@ async fn start(
     let keys = args.selection.keys();
     let mut first = args.from.unwrap_or(1);
     let mut attempts = 1;
-    // The advice at a terminal depends on the previous leases.
+    // At a terminal, the diffs need the previous values, and the advice needs their leases.
     let with_previous = args.prev || context.output.is_terminal();
 
     loop {

@@ -1,10 +1,12 @@
-//! The commands that use the history of the store: `history`, `diff` and `revert`.
+//! The commands that use the history of the store: `history`, `diff`, `revert` and `import --sync`.
 //!
 //! They share these modules:
 //!
 //! - `selection` is the keys that the arguments name.
 //! - `replay` reads the changes between two revisions.
 //! - `comparison` finds the differences between two states.
+//! - `sorted_input` reads a state from a file or a directory.
+//! - `plan` is the writes that turn one state into another, and `preview` prints them.
 //! - `mistakes` guesses which revisions the user wants to undo.
 //! - `undo` finds out whether a change can be undone, also for `delete` and `import`.
 //! - `writer` writes only what a preview has shown, also for `delete`.
@@ -13,9 +15,13 @@ mod comparison;
 pub(super) mod diff;
 pub(super) mod history;
 mod mistakes;
+mod plan;
+mod preview;
 mod replay;
 pub(super) mod revert;
 mod selection;
+mod sorted_input;
+pub(super) mod sync;
 pub(super) mod undo;
 pub(super) mod writer;
 

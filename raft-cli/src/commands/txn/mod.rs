@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 
 use super::lease::{add_lease, grant_for_write, revoke_unused, write_failed};
 use crate::context::Context;
-use crate::failure::{Failure, Outcome};
+use crate::failure::{Exit, Failure, Outcome};
 use crate::output::kv_json;
 use crate::values::{format_lease_id, ttl};
 
@@ -62,6 +62,9 @@ pub(crate) struct TxnArgs {
     /// Create a lease with this TTL, and use it for every put that names no lease
     #[arg(long, value_name = "TIME", value_parser = ttl)]
     ttl: Option<Duration>,
+    /// Exit with status 4 instead of 0 if a condition does not hold
+    #[arg(long)]
+    exit_code: bool,
 }
 
 pub(super) async fn txn(context: &mut Context, args: TxnArgs) -> Outcome {
@@ -124,14 +127,21 @@ pub(super) async fn txn(context: &mut Context, args: TxnArgs) -> Outcome {
     } else {
         else_uses_lease
     };
-    match lease {
+    let printed = match lease {
         // Only the branch that did not run would have used it.
         Some(lease) if !uses_lease => {
             revoke_unused(context, lease).await;
             print(context, &done, None)
         }
         lease => print(context, &done, lease),
+    };
+
+    // Before the result of printing, because a closed pipe would count as success.
+    if args.exit_code && !done.succeeded {
+        let message = "a condition does not hold, so the branch `else` ran";
+        return Err(Failure::new(Exit::ConditionFailed, message).answered());
     }
+    printed
 }
 
 /// The lease ids of the puts that name no lease.

@@ -4,7 +4,7 @@
 //! An operation lasts from the start of a release until the next holder knows. With one contender,
 //! that is a release and an acquisition.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
@@ -32,6 +32,8 @@ const FIRST_WARM_UP: Duration = Duration::from_secs(15);
 pub(super) struct Contention {
     pub(super) title: &'static str,
     contenders: u32,
+    /// The most holders at the same time.
+    limit: usize,
     hold: Duration,
 }
 
@@ -40,6 +42,15 @@ pub(super) const DISTANT: [Contention; 2] = [
     Contention::new("handoff, 8 contenders", 8, 3 * ROUND_TRIP_MS),
     Contention::new("take and release, a free lock", 1, 0),
 ];
+/// The load for the round trips of a semaphore, which only raft-kv's own client has.
+const SEMAPHORE: Contention = Contention {
+    limit: 2,
+    ..Contention::new(
+        "handoff, a semaphore with 2 holders and 64 waiters",
+        66,
+        3 * ROUND_TRIP_MS,
+    )
+};
 /// The loads for CPU time.
 pub(super) const NEAR: [Contention; 2] = [
     Contention::new("acquisition, 64 contenders", 64, 0),
@@ -51,6 +62,7 @@ impl Contention {
         Self {
             title,
             contenders,
+            limit: 1,
             hold: Duration::from_millis(hold_ms as u64),
         }
     }
@@ -98,6 +110,19 @@ async fn take_turns(run: &Run, loads: [Contention; 2], table: &mut Table) -> Res
             }
         }
     }
+
+    if run.has_distance()
+        && let Some(cluster) = clusters.get_mut(&Side::RaftKv)
+    {
+        for _ in 0..run.turns {
+            let sample = through_own_client(run, cluster, SEMAPHORE).await?;
+            table.add(
+                &SEMAPHORE.own_title(),
+                Side::RaftKv,
+                with_round_trips(run, sample),
+            );
+        }
+    }
     Ok(())
 }
 
@@ -136,8 +161,9 @@ async fn through_go_client(
 /// What the contenders have seen.
 #[derive(Default)]
 struct Handoffs {
-    is_held: bool,
-    released_at: Option<Instant>,
+    holders: usize,
+    /// When each free slot was released, the oldest first.
+    released_at: VecDeque<Instant>,
     latencies: Vec<Duration>,
     is_over: bool,
 }
@@ -154,7 +180,7 @@ async fn through_own_client(
     let seen = || handoffs.lock().expect("no contender panics");
     let mut contenders = JoinSet::new();
     for _ in 0..load.contenders {
-        contenders.spawn(contend(client.clone(), load.hold, handoffs.clone()));
+        contenders.spawn(contend(client.clone(), load, handoffs.clone()));
     }
 
     sleep(run.warm_up).await;
@@ -189,27 +215,30 @@ async fn through_own_client(
 }
 
 /// Takes the lock, holds it, releases it and queues again.
-async fn contend(client: Client, hold: Duration, handoffs: Arc<Mutex<Handoffs>>) -> Result<()> {
+async fn contend(client: Client, load: Contention, handoffs: Arc<Mutex<Handoffs>>) -> Result<()> {
     let seen = || handoffs.lock().expect("no contender panics");
     let lease = client.grant(Duration::from_secs(240)).await?;
 
     while !seen().is_over {
-        let lock = client.lock("lock").lease(&lease).await?;
+        let lock = client.lock("lock").limit(load.limit).lease(&lease).await?;
         {
             let mut seen = seen();
-            ensure!(!seen.is_held, "two contenders hold the lock");
-            seen.is_held = true;
-            if let Some(released_at) = seen.released_at {
+            seen.holders += 1;
+            ensure!(
+                seen.holders <= load.limit,
+                "too many contenders hold the lock"
+            );
+            if let Some(released_at) = seen.released_at.pop_front() {
                 seen.latencies.push(released_at.elapsed());
             }
         }
 
         // Even a sleep of no time waits for the next tick of the timer.
-        if !hold.is_zero() {
-            sleep(hold).await;
+        if !load.hold.is_zero() {
+            sleep(load.hold).await;
         }
-        seen().is_held = false;
-        seen().released_at = Some(Instant::now());
+        seen().holders -= 1;
+        seen().released_at.push_back(Instant::now());
         lock.release().await?;
     }
 

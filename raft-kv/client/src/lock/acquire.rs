@@ -5,13 +5,14 @@ use std::pin::{Pin, pin};
 use std::time::Duration;
 
 use bytes::Bytes;
-use raft_kv_api::{CommandReply, KeyValue, LeaseId, Operation};
+use raft_kv_api::{CommandReply, KeyValue, LeaseId, Operation, Transaction};
 use tokio::time::{Instant, sleep_until, timeout_at};
 
 use super::contender::Contender;
+use super::detached::AcquireDetached;
 use super::shared_key::{SharedKey, fresh_key};
 use super::{Lock, LockError};
-use crate::lock_queue::{self, Entered, Entry, Position, Turn};
+use crate::lock_queue::{self, Entered, Entry, LIMIT_MAX, Position, Turn};
 use crate::read::read;
 use crate::write::{WriteError, into_future, unexpected_reply, write};
 use crate::{Cause, Client, Failure, Lease};
@@ -22,10 +23,12 @@ const TTL: Duration = Duration::from_secs(10);
 const GIVE_UP_MAX: Duration = Duration::from_secs(1);
 
 /// A request for a lock; `.await` acquires it. See [`Client::lock`].
+#[derive(Debug)]
 #[must_use = "call .await to acquire the lock"]
 pub struct Acquire {
-    client: Client,
-    name: Bytes,
+    pub(super) client: Client,
+    pub(super) name: Bytes,
+    pub(super) limit: usize,
     ttl: Duration,
     /// The lease that the caller shares, if any.
     lease: Option<Lease>,
@@ -39,6 +42,7 @@ impl Acquire {
         Acquire {
             client,
             name,
+            limit: 1,
             ttl: TTL,
             lease: None,
             value: Bytes::new(),
@@ -82,6 +86,56 @@ impl Acquire {
         self
     }
 
+    /// Makes the lock a semaphore, which up to `limit` clients hold at the same time. The limit is
+    /// from 1, the default, to 200. All clients must use the same limit: otherwise, the later ones
+    /// get [`LockError::OtherLimit`].
+    ///
+    /// Each holder has its own fencing token, and [`if_lock`](crate::Put::if_lock) checks that this
+    /// holder still has its slot. Another system cannot reject the lower tokens, because they may
+    /// still hold.
+    ///
+    /// ```no_run
+    /// # async fn example(client: raft_kv_client::Client) -> Result<(), raft_kv_client::Error> {
+    /// let slot = client.lock("migrations").limit(3).await?;
+    /// // At most two other clients are here.
+    /// slot.release().await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    #[doc(alias = "semaphore")]
+    pub fn limit(mut self, limit: usize) -> Acquire {
+        self.limit = limit;
+        self
+    }
+
+    /// Makes the lock outlive this process, for as long as `lease` lives. That lease replaces
+    /// [`ttl`](Self::ttl) and [`lease`](Self::lease). Call this after all other options.
+    ///
+    /// The name and the lease identify the holder. So acquiring the lock again returns the same
+    /// token, and each holder needs a lease of its own. Two calls that wait at the same time share
+    /// one key, so both may fail if one gives up. The client renews the lease while it waits, and when
+    /// it gets the lock. After that, renew it with [`Client::keep_alive`], and release the
+    /// lock with [`Client::release_detached`].
+    ///
+    /// Nothing reports the loss of a detached lock. Protect writes with its fencing token.
+    ///
+    /// ```no_run
+    /// use std::time::Duration;
+    ///
+    /// # async fn example(client: raft_kv_client::Client) -> Result<(), raft_kv_client::Error> {
+    /// let lease = client.grant(Duration::from_secs(1800)).await?.into_id();
+    /// let held = client.lock("reboot").limit(2).detached(lease).await?;
+    /// println!("save the lease {lease}; the token is {}", held.token);
+    ///
+    /// // Later, in any process:
+    /// client.release_detached("reboot", lease).await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn detached(self, lease: LeaseId) -> AcquireDetached {
+        AcquireDetached::new(self, lease)
+    }
+
     /// Sets the value of the client's key, for others to read. Default empty.
     pub fn value(mut self, value: impl Into<Bytes>) -> Acquire {
         self.value = value.into();
@@ -94,8 +148,7 @@ impl Acquire {
         self
     }
 
-    /// Does not wait: if another client holds the lock or waits for it, the error is
-    /// [`LockError::Taken`].
+    /// Does not wait: if the client would have to, the error is [`LockError::Taken`].
     #[doc(alias = "try_lock")]
     pub fn try_once(mut self) -> Acquire {
         self.once = true;
@@ -122,20 +175,101 @@ impl Acquire {
         self,
         given_up: impl Future<Output = ()>,
     ) -> Result<Lock, LockError> {
-        let deadline = self.wait.and_then(|wait| Instant::now().checked_add(wait));
+        self.check_limit()?;
+
+        let deadline = self.deadline();
         match &self.lease {
             Some(lease) => self.with_shared_lease(lease, deadline, given_up).await,
             None => self.with_own_lease(deadline, given_up).await,
         }
     }
 
-    fn entry(&self, key: Bytes, lease: &Lease) -> Entry {
+    pub(super) fn check_limit(&self) -> Result<(), LockError> {
+        if !(1..=LIMIT_MAX).contains(&self.limit) {
+            return Err(LockError::InvalidLimit);
+        }
+        Ok(())
+    }
+
+    /// When a client that starts now stops waiting.
+    pub(super) fn deadline(&self) -> Option<Instant> {
+        self.wait.and_then(|wait| Instant::now().checked_add(wait))
+    }
+
+    pub(super) fn entry(&self, key: Bytes, lease: LeaseId) -> Entry {
         Entry {
             name: self.name.clone(),
             key,
-            lease: lease.id(),
+            lease,
             value: self.value.clone(),
-            only_if_free: self.once,
+            // No condition counts keys. So a client tries a semaphore by entering its queue.
+            only_if_free: self.once && self.limit == 1,
+            limit: Some(self.limit),
+        }
+    }
+
+    /// Fails if a client that joins the queue now would have to wait.
+    async fn check_free(&self, client: &Client) -> Result<(), LockError> {
+        let query = lock_queue::front_query(&self.name, 1);
+        let (_, queue) = read(client, query, false).await?;
+        let Some(holder) = queue.kvs.into_iter().next() else {
+            return Ok(());
+        };
+
+        let limit = lock_queue::limit(&self.name, &holder.key);
+        if limit != self.limit {
+            return Err(other_limit(holder, limit));
+        }
+        if queue.count >= limit as u64 {
+            return Err(taken(holder));
+        }
+        Ok(())
+    }
+
+    /// Fails if the client should leave the queue instead of waiting at this position.
+    pub(super) async fn check_may_wait(&self, position: &Position) -> Result<(), LockError> {
+        // A key without a lease never expires, so the client could wait for it forever.
+        if let Some(kv) = position.ahead().iter().find(|kv| kv.lease == 0) {
+            let key = kv.key.clone();
+            return Err(LockError::Blocked { key });
+        }
+
+        if self.once {
+            // The position has no values, and may not reach to the holder.
+            let query = lock_queue::front_query(&self.name, 1);
+            let (_, queue) = read(&self.client, query, false).await?;
+            let holder = queue.kvs.into_iter().next().ok_or(LockError::Lost)?;
+            if holder.key != position.own().key {
+                return Err(taken(holder));
+            }
+        }
+        Ok(())
+    }
+
+    /// Waits until the client holds the lock.
+    async fn wait_for_turn(
+        &self,
+        client: &Client,
+        position: Position,
+        lease: &Lease,
+        deadline: Option<Instant>,
+    ) -> Result<Contender, LockError> {
+        let mut contender = Contender::new(client.clone(), position);
+        loop {
+            let position = contender.position();
+            match position.turn(lease.remaining()) {
+                Turn::Acquired => return Ok(contender),
+                Turn::Lost => return Err(LockError::Lost),
+                Turn::Waiting => self.check_may_wait(position).await?,
+            }
+
+            tokio::select! {
+                // The error of the watch says why the lease is lost, if the cluster was replaced.
+                biased;
+                advanced = contender.advance() => advanced?,
+                () = lease.lost() => return Err(LockError::Lost),
+                () = until(deadline) => return Err(LockError::TimedOut),
+            }
         }
     }
 
@@ -150,7 +284,8 @@ impl Acquire {
         }
 
         let client = self.client.lasting();
-        let entry = self.entry(fresh_key(&self.name, lease.id()), lease);
+        let key = fresh_key(&self.name, self.limit, lease.id());
+        let entry = self.entry(key, lease.id());
         let (key, entered) = SharedKey::enter(&client, lease.share(), entry);
 
         let wait_for_lock = async {
@@ -161,7 +296,7 @@ impl Acquire {
                 Ok(Err(_)) => return Err(LockError::Lost),
                 Err(_) => return Err(LockError::Unavailable(client.inner.timed_out())),
             };
-            wait_for_turn(&client, position, lease, deadline).await
+            self.wait_for_turn(&client, position, lease, deadline).await
         };
         let reached = tokio::select! {
             biased;
@@ -338,10 +473,8 @@ impl Attempt<'_> {
     /// Grants the lease of this attempt.
     async fn grant(&self) -> Result<Lease, LockError> {
         // A try that fails costs one read, and writes nothing.
-        if self.acquire.once
-            && let Some(holder) = self.holder().await?
-        {
-            return Err(taken(holder));
+        if self.acquire.once {
+            self.acquire.check_free(self.request_client).await?;
         }
 
         let lease = self
@@ -360,75 +493,44 @@ impl Attempt<'_> {
         Ok(lease)
     }
 
-    /// The key that holds the lock.
-    async fn holder(&self) -> Result<Option<KeyValue>, LockError> {
-        let query = lock_queue::holder_query(&self.acquire.name);
-        let (_, found) = read(self.request_client, query, false).await?;
-        Ok(found.kvs.into_iter().next())
-    }
-
     /// Enters the queue, and waits until the client holds the lock.
     async fn wait_for_lock(
         &self,
         lease: &Lease,
         entered: &mut bool,
     ) -> Result<Contender, LockError> {
-        let key = lock_queue::key(&self.acquire.name, lease.id());
-        let entry = self.acquire.entry(key, lease);
-        let position = created(enter(self.request_client, &entry).await?)?;
+        let acquire = self.acquire;
+        let key = lock_queue::key(&acquire.name, acquire.limit, lease.id());
+        let entry = acquire.entry(key, lease.id());
+        let position = created(enter(self.request_client, &entry, entry.transaction()).await?)?;
         *entered = true;
 
-        wait_for_turn(self.client, position, lease, self.deadline).await
+        acquire
+            .wait_for_turn(self.client, position, lease, self.deadline)
+            .await
     }
 }
 
-/// Puts a client's key into the queue.
-pub(super) async fn enter(client: &Client, entry: &Entry) -> Result<Entered, WriteError> {
-    match write(client, Operation::Transaction(entry.transaction())).await? {
+/// Puts a client's key into the queue, with one of the entry's transactions.
+pub(super) async fn enter(
+    client: &Client,
+    entry: &Entry,
+    transaction: Transaction,
+) -> Result<Entered, WriteError> {
+    match write(client, Operation::Transaction(transaction)).await? {
         (_, CommandReply::Transaction(reply)) => entry.entered(&reply).ok_or_else(unexpected_reply),
         _ => Err(unexpected_reply()),
     }
 }
 
 /// The position of a key that this acquisition has created.
-fn created(entered: Entered) -> Result<Position, LockError> {
+pub(super) fn created(entered: Entered) -> Result<Position, LockError> {
     match entered {
         Entered::Created(position) => Ok(position),
         Entered::Taken { holder } => Err(taken(holder)),
+        Entered::OtherLimit { holder, limit } => Err(other_limit(holder, limit)),
         // Somebody else has put the key, and may rely on it.
         Entered::Found { .. } => Err(LockError::Lost),
-    }
-}
-
-/// Waits until the client holds the lock.
-async fn wait_for_turn(
-    client: &Client,
-    position: Position,
-    lease: &Lease,
-    deadline: Option<Instant>,
-) -> Result<Contender, LockError> {
-    let mut contender = Contender::new(client.clone(), position);
-    loop {
-        let position = contender.position();
-        match position.turn(lease.remaining()) {
-            Turn::Acquired => return Ok(contender),
-            Turn::Lost => return Err(LockError::Lost),
-            Turn::Waiting => {}
-        }
-
-        // A key without a lease never expires, so the client could wait for it forever.
-        if let Some(kv) = position.ahead().iter().find(|kv| kv.lease == 0) {
-            let key = kv.key.clone();
-            return Err(LockError::Blocked { key });
-        }
-
-        tokio::select! {
-            // The error of the watch says why the lease is lost, if the cluster was replaced.
-            biased;
-            advanced = contender.advance() => advanced?,
-            () = lease.lost() => return Err(LockError::Lost),
-            () = until(deadline) => return Err(LockError::TimedOut),
-        }
     }
 }
 
@@ -440,7 +542,15 @@ fn taken(holder: KeyValue) -> LockError {
     }
 }
 
-async fn until(deadline: Option<Instant>) {
+/// The error of a client whose limit is not that of the queue.
+fn other_limit(holder: KeyValue, limit: usize) -> LockError {
+    match holder.lease {
+        0 => LockError::Blocked { key: holder.key },
+        _ => LockError::OtherLimit { limit },
+    }
+}
+
+pub(super) async fn until(deadline: Option<Instant>) {
     match deadline {
         Some(deadline) => sleep_until(deadline).await,
         None => pending().await,

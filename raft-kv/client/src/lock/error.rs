@@ -5,10 +5,11 @@ use raft_kv_api::{KeyValue, Refusal, escape};
 
 #[cfg(doc)]
 use super::Acquire;
+use crate::lock_queue::LIMIT_MAX;
 use crate::read::ReadError;
 use crate::watch::WatchError;
 use crate::write::{WriteError, WriteRefusal};
-use crate::{Cause, Failure};
+use crate::{Cause, Failure, LeaseError};
 
 /// Why a lock was not acquired. The client's key is deleted by then. If that is not possible, the
 /// key expires with its lease, or is deleted later if the lease is [shared](Acquire::lease).
@@ -21,6 +22,15 @@ pub enum LockError {
         /// The holder's key. Its create revision is the fencing token.
         holder: KeyValue,
     },
+    /// Other clients hold or wait for the lock with another [limit](Acquire::limit).
+    #[error("other clients use this lock with the limit {limit}")]
+    OtherLimit {
+        /// Their limit. It is 1 for a plain lock, and for the clients of etcd.
+        limit: usize,
+    },
+    /// The [limit](Acquire::limit) is 0, or too high.
+    #[error("the limit of a semaphore must be from 1 to {LIMIT_MAX}")]
+    InvalidLimit,
     /// The lock was not free within the time given to [`wait`](Acquire::wait). If the cluster does
     /// not answer by then, the error is [`Unavailable`](LockError::Unavailable) instead.
     #[error("timed out waiting for the lock")]
@@ -33,6 +43,9 @@ pub enum LockError {
         "lost the place in the queue: the key was deleted, or its lease expired or was revoked"
     )]
     Lost,
+    /// The lease of a [detached](Acquire::detached) lock does not exist.
+    #[error("the lease does not exist")]
+    NoSuchLease,
     /// A key without a lease is under the lock's name. It never expires, so the lock would never
     /// become free.
     #[error("the key \"{}\" blocks the lock for ever, because it has no lease", escape(.key))]
@@ -46,6 +59,10 @@ pub enum LockError {
     /// No node answered in time.
     #[error("{0}")]
     Unavailable(Failure),
+    /// No node answered in time, so the key of a [detached](Acquire::detached) lock may hold the
+    /// lock, or wait for it. Repeat the call, or release the lock.
+    #[error("outcome unknown, the lease may hold the lock or wait for it: {0}")]
+    Unknown(Failure),
 }
 
 impl From<WriteError> for LockError {
@@ -68,6 +85,16 @@ impl From<ReadError> for LockError {
             ReadError::Refused(error) => LockError::Refused(WriteRefusal::Request(error)),
             ReadError::Revision(error) => LockError::Refused(WriteRefusal::Request(error.into())),
             ReadError::Unavailable(failure) => LockError::Unavailable(failure),
+        }
+    }
+}
+
+impl From<LeaseError> for LockError {
+    fn from(error: LeaseError) -> LockError {
+        match error {
+            LeaseError::Ended => LockError::NoSuchLease,
+            LeaseError::Refused(error) => LockError::Refused(WriteRefusal::Request(error)),
+            LeaseError::Unavailable(failure) => LockError::Unavailable(failure),
         }
     }
 }

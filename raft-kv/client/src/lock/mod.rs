@@ -3,6 +3,7 @@
 
 mod acquire;
 mod contender;
+mod detached;
 mod error;
 mod shared_key;
 
@@ -20,6 +21,7 @@ use crate::{Cause, Client, Lease};
 pub use acquire::Acquire;
 pub use contender::Contender;
 use contender::RETRY_PAUSE;
+pub use detached::{AcquireDetached, DetachedLock};
 pub use error::LockError;
 use shared_key::SharedKey;
 
@@ -163,7 +165,8 @@ impl Lock {
     }
 
     /// The key of this client: `NAME/LEASE`, with the lease in hexadecimal digits. With a
-    /// [shared lease](Acquire::lease), the key is `NAME/LEASE-NUMBER`.
+    /// [shared lease](Acquire::lease), the key is `NAME/LEASE-NUMBER`. The keys of a
+    /// [semaphore](Acquire::limit) begin with `NAME/limit=N/`.
     #[must_use]
     pub fn key(&self) -> Bytes {
         self.key.clone()
@@ -267,7 +270,7 @@ impl Lock {
 
 impl Client {
     /// Acquires a distributed lock. Clients get it in the order in which they asked (FIFO),
-    /// including clients of the etcd API.
+    /// including clients of the etcd API. It is not reentrant: a second call waits for the first.
     ///
     /// All keys that begin with `NAME/` belong to the lock `NAME`. So do not use them for other
     /// keys, or as the name of another lock or election: they would block each other.

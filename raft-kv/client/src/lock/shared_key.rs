@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use raft_kv_api::{Delete, KeyRange, LeaseId, Operation};
+use raft_kv_api::LeaseId;
 use tokio::sync::oneshot;
 use tokio::time::{sleep, timeout_at};
 
@@ -33,10 +33,10 @@ pub(super) struct SharedKey {
 
 /// A key that no other acquisition has. So acquisitions with the same name and lease queue up like
 /// all others.
-pub(super) fn fresh_key(name: &[u8], lease: LeaseId) -> Bytes {
+pub(super) fn fresh_key(name: &[u8], limit: usize, lease: LeaseId) -> Bytes {
     // Only the process that has granted a lease can share it.
     static NEXT: AtomicU64 = AtomicU64::new(1);
-    lock_queue::numbered_key(name, lease, NEXT.fetch_add(1, Ordering::Relaxed))
+    lock_queue::numbered_key(name, limit, lease, NEXT.fetch_add(1, Ordering::Relaxed))
 }
 
 impl SharedKey {
@@ -86,12 +86,14 @@ async fn own_key(
     report: oneshot::Sender<Result<Entered, WriteError>>,
     left: oneshot::Receiver<oneshot::Sender<Left>>,
 ) {
-    let entered = enter(client, entry).await;
+    let entered = enter(client, entry, entry.transaction()).await;
     let deletion = match &entered {
         Ok(Entered::Created(position)) => Some(position.leave()),
         // The token is unknown, but no other acquisition has this key.
-        Err(WriteError::Unknown(_)) => Some(delete(entry.key.clone())),
-        Ok(Entered::Found { .. } | Entered::Taken { .. }) | Err(_) => None,
+        Err(WriteError::Unknown(_)) => Some(lock_queue::delete(&entry.key, Vec::new())),
+        Ok(Entered::Found { .. } | Entered::Taken { .. } | Entered::OtherLimit { .. }) | Err(_) => {
+            None
+        }
     };
     // The caller may have stopped waiting.
     let _ = report.send(entered);
@@ -117,12 +119,4 @@ async fn own_key(
         }
         sleep(RETRY_PAUSE).await;
     }
-}
-
-fn delete(key: Bytes) -> Operation {
-    let delete = Delete {
-        keys: KeyRange::Key(key),
-        want_previous: false,
-    };
-    Operation::Delete(delete, Vec::new())
 }

@@ -86,7 +86,10 @@ impl Verdict {
             } else {
                 ("warn", "▲")
             };
-            return verdict(level, sign, format!("Works: {summary}"), reserve);
+            // A note, such as that authentication is enabled, is no fault.
+            let is_degraded = !report.problems.is_empty() || health.reached < health.voters;
+            let word = if is_degraded { "Degraded" } else { "Healthy" };
+            return verdict(level, sign, format!("{word}: {summary}"), reserve);
         }
 
         match &report.state.waits_for {
@@ -114,10 +117,10 @@ impl Verdict {
 fn reserve(voters: usize, reached: usize) -> String {
     let majority = voters / 2 + 1;
     match reached.saturating_sub(majority) {
-        0 if reached < voters => "No other node may fail.".into(),
-        0 => "No node may fail.".into(),
-        1 => "One node may fail.".into(),
-        more => format!("{more} nodes may fail."),
+        0 if reached < voters => "Tolerates no further failure.".into(),
+        0 => "Tolerates no failure.".into(),
+        1 => "Tolerates one failure.".into(),
+        more => format!("Tolerates {more} failures."),
     }
 }
 
@@ -486,9 +489,9 @@ mod tests {
         assert_has(
             &page,
             &[
-                "<title>▲ Works: node 2 leads, 2 of 3 voters answer</title>",
-                "<span>Works: node 2 leads, 2 of 3 voters answer</span>",
-                "No other node may fail.",
+                "<title>▲ Degraded: node 2 leads, 2 of 3 voters answer</title>",
+                "<span>Degraded: node 2 leads, 2 of 3 voters answer</span>",
+                "Tolerates no further failure.",
                 "<span>node 3 does not answer</span> <code>start 3 n3:1</code>",
                 "Members, seen by node 2 at 18:46:40 UTC",
                 "<td class=\"number\">81,220</td>",
@@ -550,11 +553,11 @@ mod tests {
     #[test]
     fn the_page_says_how_many_nodes_may_fail() {
         let cases = [
-            (1, 1, "No node may fail."),
-            (3, 3, "One node may fail."),
-            (3, 2, "No other node may fail."),
-            (5, 5, "2 nodes may fail."),
-            (4, 4, "One node may fail."),
+            (1, 1, "Tolerates no failure."),
+            (3, 3, "Tolerates one failure."),
+            (3, 2, "Tolerates no further failure."),
+            (5, 5, "Tolerates 2 failures."),
+            (4, 4, "Tolerates one failure."),
         ];
         for (voters, reached, words) in cases {
             assert_eq!(reserve(voters, reached), words, "{reached} of {voters}");

@@ -19,7 +19,7 @@
 //! | I13 | A node votes once per term, even after a crash |
 //! | I14 | All client operations are linearizable. A read at an older revision returns the state of that revision |
 //! | I15 | Each write is applied at most once |
-//! | I16 | A lock has one holder, and fencing tokens increase. If another client changes the holder's key, the holder believes that it has the lock only until it receives the event. A lease lasts its full time, and expires if no client renews it |
+//! | I16 | A lock has one holder, and fencing tokens increase. A semaphore has at most as many as its limit, and no client waits beside a free slot for good. If another client changes the holder's key, the holder believes that it has the lock only until it receives the event. A lease lasts its full time, and expires if no client renews it |
 //! | I17 | A watcher receives every change once and in order |
 //! | I18 | A leader accepts no writes while its disk has too much to write. Long reads leave time for other events |
 //! | I19 | Every client operation ends, and a node answers every request that it took |

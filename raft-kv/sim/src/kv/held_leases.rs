@@ -87,6 +87,8 @@ pub(super) enum Validity {
 pub(super) struct Belief {
     pub(super) client: usize,
     pub(super) lock: Bytes,
+    pub(super) key: Bytes,
+    pub(super) limit: usize,
     pub(super) token: Token,
     pub(super) from: Time,
     /// When it gave up the lock or noticed the loss. `None` if it held the lock until the end.

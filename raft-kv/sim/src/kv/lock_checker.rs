@@ -7,12 +7,12 @@ use raft_kv_api::{
     self as api, CommandReply, Condition, Event, Expire, Field, PutReply, Reply, Revision, Token,
     TransactionReply,
 };
-use raft_kv_client::raw::lock_queue as queue;
+use raft_kv_client::raw::lock_queue::{self as queue, Position};
 use raft_kv_client::raw::machine::{Ask, End, Read, WatchMessage};
 
 use super::Operation;
 use super::held_leases::{Belief, Validity};
-use super::lock_requests::LOCKS;
+use super::lock_requests::{LOCKS, SEMAPHORE};
 use super::locker::Locker;
 use super::oracle::Oracle;
 use super::watch_checker::key;
@@ -23,7 +23,9 @@ use crate::invariants::hold;
 use crate::world::Checked;
 
 const NAME_HOLDER: &str = "I16 a lock has one holder";
-const NAME_FIRST: &str = "I16 a holder was the first of the queue";
+const NAME_TURN: &str = "I16 a holder had its turn in the queue";
+const NAME_LIMIT: &str = "I16 a semaphore has at most as many holders as its limit";
+const NAME_WAKES: &str = "I16 a waiting client learns of its turn";
 const NAME_TOKEN: &str = "I16 fencing tokens increase";
 const NAME_LEASE: &str = "I16 a lease lasts its full time";
 const NAME_END: &str = "I16 a lease expires if it is not renewed";
@@ -52,8 +54,13 @@ impl LockChecker<'_> {
     pub(super) fn judge(&self, oracle: &Oracle, marks: &mut Marks) -> Checked {
         self.lifetimes(oracle, marks)?;
         for lock in LOCKS.map(Bytes::from) {
-            self.one_holder(&lock, oracle, marks)?;
-            guarded_writes(&lock, self.operations, marks)?;
+            let turns = turns(&lock, oracle);
+            self.holders(&lock, &turns, oracle, marks)?;
+            self.waiters(&lock, &turns, oracle, marks)?;
+            // The holders of a semaphore write in any order.
+            if lock != SEMAPHORE {
+                guarded_writes(&lock, self.operations, marks)?;
+            }
         }
 
         let left: Vec<_> = oracle.state(oracle.last()).leases().collect();
@@ -105,37 +112,66 @@ impl LockChecker<'_> {
         Ok(())
     }
 
-    /// Checks that at most one client believes that it holds a lock, and that each holder has a
-    /// higher token than the previous ones.
+    /// Checks that no client waits beside a free slot for good: after each reply, its watches cover
+    /// a change that leads it to its turn. The checks of the watches show that such changes arrive.
+    fn waiters(&self, lock: &Bytes, turns: &Turns, oracle: &Oracle, marks: &mut Marks) -> Checked {
+        let all = self
+            .lockers
+            .iter()
+            .flat_map(|locker| &locker.positions_read);
+        for (_, position) in all.filter(|(name, _)| name == lock) {
+            let Some(&turn) = turns.get(&position.own().create_revision) else {
+                continue;
+            };
+            if position.watches().len() > 2 {
+                marks.hit(Mark::SemaphoreBack);
+            }
+
+            hold(wakes_by(position.clone(), turn, oracle), NAME_WAKES, || {
+                format!("{position:?} misses its turn at revision {turn}")
+            })?;
+        }
+
+        Ok(())
+    }
+
+    /// Checks that no more clients believe that they hold a lock than its limit allows, and that
+    /// each exclusive holder has a higher token than the previous ones.
     ///
     /// There are two exceptions. A node's clock may run faster than the margin allows. And if
     /// another client changes the holder's key, the holder may believe that it has the lock until
     /// it receives that change.
-    fn one_holder(&self, lock: &Bytes, oracle: &Oracle, marks: &mut Marks) -> Checked {
+    fn holders(&self, lock: &Bytes, turns: &Turns, oracle: &Oracle, marks: &mut Marks) -> Checked {
         let all = self.lockers.iter().flat_map(|locker| locker.beliefs());
         let all = all.filter(|belief| belief.lock == lock);
         let mut beliefs: Vec<(&Belief, Option<Loss>)> =
             all.map(|belief| (belief, loss(belief, oracle))).collect();
         beliefs.sort_by_key(|(belief, _)| belief.token);
 
-        let first_since = first_since(lock, oracle);
         for (at, (belief, lost)) in beliefs.iter().enumerate() {
             marks.hit(Mark::LockHeld);
 
-            let was_first = first_since.get(&belief.token).is_some_and(|&since| {
+            let had_turn = turns.get(&belief.token).is_some_and(|&since| {
                 let had_key = lost.as_ref().is_none_or(|lost| since < lost.revision);
                 had_key && oracle.is_made(since, belief.from)
             });
-            hold(was_first, NAME_FIRST, || format!("{belief:?} was not"))?;
+            hold(had_turn, NAME_TURN, || format!("{belief:?} had not"))?;
 
             if let Some(lost) = lost {
                 self.believes_no_news(belief, lost, marks)?;
+            }
+
+            if belief.limit > 1 {
+                self.within_limit(belief, &beliefs, oracle, marks)?;
             }
 
             for (earlier, lost) in &beliefs[..at] {
                 hold(earlier.token < belief.token, NAME_TOKEN, || {
                     format!("{belief:?} and {earlier:?} have the same token")
                 })?;
+                if belief.limit > 1 && earlier.limit == belief.limit {
+                    continue;
+                }
 
                 let (first, second) = if earlier.from <= belief.from {
                     (earlier, belief)
@@ -146,9 +182,7 @@ impl LockChecker<'_> {
 
                 // The holder has released the lock, or another client has deleted the key (the
                 // second exception above).
-                let gone = lost.as_ref().filter(|lost| lost.lease_lives);
-                let gone = gone.and_then(|lost| lost.gone);
-                if gone.is_some_and(|revision| oracle.is_made(revision, belief.from)) {
+                if is_deleted(lost.as_ref(), belief.from, oracle) {
                     if both {
                         marks.hit(Mark::FormerHolderUntold);
                     }
@@ -178,6 +212,30 @@ impl LockChecker<'_> {
         Ok(())
     }
 
+    /// Counts the holders of a semaphore at the time when one of them acquires it.
+    fn within_limit(
+        &self,
+        new: &Belief,
+        beliefs: &[(&Belief, Option<Loss>)],
+        oracle: &Oracle,
+        marks: &mut Marks,
+    ) -> Checked {
+        let holders: Vec<&Belief> = beliefs
+            .iter()
+            .filter(|(belief, _)| belief.from <= new.from && self.believes(belief, new.from))
+            .filter(|(_, lost)| !is_deleted(lost.as_ref(), new.from, oracle))
+            .map(|(belief, _)| *belief)
+            .collect();
+
+        if holders.len() > 1 {
+            marks.hit(Mark::SemaphoreShared);
+        }
+        let is_within = holders.iter().all(|holder| holders.len() <= holder.limit);
+        hold(is_within, NAME_LIMIT, || {
+            format!("{holders:?} hold it at the same time")
+        })
+    }
+
     /// Checks that a client gives up the lock when it learns that it has lost its key.
     fn believes_no_news(&self, belief: &Belief, lost: &Loss, marks: &mut Marks) -> Checked {
         let Some(learned_at) = self.told_at(belief, lost.revision) else {
@@ -202,14 +260,14 @@ impl LockChecker<'_> {
     /// Returns when a client learned about a change of its key: from its watch, or by reading its
     /// position after the watch missed some changes.
     fn told_at(&self, belief: &Belief, revision: Revision) -> Option<Time> {
-        let own = queue::key(&belief.lock, belief.lease);
+        let own = &belief.key;
         let client = |locker: &&&Locker| locker.number == belief.client;
         let locker = self.lockers.iter().find(client)?;
 
         let streams = locker.watches.streams().iter();
         let watched = streams.flat_map(|stream| &stream.messages).filter(|(_, message)| {
             matches!(message, WatchMessage::Changes { changes, .. } if changes.iter().any(|change| {
-                change.revision == revision && change.events.iter().any(|event| *key(event) == own)
+                change.revision == revision && change.events.iter().any(|event| key(event) == own)
             }))
         });
 
@@ -240,11 +298,15 @@ impl LockChecker<'_> {
     }
 }
 
-/// Returns the revision at which each key of a lock became the first of the queue, by its token.
-fn first_since(lock: &Bytes, oracle: &Oracle) -> BTreeMap<Token, Revision> {
+/// The revision at which each key of a lock got its turn, by its token.
+type Turns = BTreeMap<Token, Revision>;
+
+/// Applies the rule itself: a key has its turn if fewer older keys exist than its limit, and all of
+/// them have that limit.
+fn turns(lock: &Bytes, oracle: &Oracle) -> Turns {
     let keys = queue::keys(lock);
     let mut queue: BTreeMap<&Bytes, Token> = BTreeMap::new();
-    let mut first_since = BTreeMap::new();
+    let mut turns = Turns::new();
 
     for revision in 1..=oracle.newest() {
         let events = oracle.changes(revision).iter();
@@ -254,19 +316,47 @@ fn first_since(lock: &Bytes, oracle: &Oracle) -> BTreeMap<Token, Revision> {
                 Event::Deleted { previous } => queue.remove(&previous.key),
             };
         }
-        if let Some(&token) = queue.values().min() {
-            first_since.entry(token).or_insert(revision);
+
+        for (own, &token) in &queue {
+            let limit = queue::limit(lock, own);
+            let older: Vec<usize> = queue
+                .iter()
+                .filter(|(_, other)| **other < token)
+                .map(|(other, _)| queue::limit(lock, other))
+                .collect();
+            if older.len() < limit && older.iter().all(|other| *other == limit) {
+                turns.entry(token).or_insert(revision);
+            }
         }
     }
-    first_since
+    turns
+}
+
+/// Returns whether a client stops waiting by a revision, or reads its position again, if it gets
+/// only the changes that it watches.
+fn wakes_by(mut position: Position, last: Revision, oracle: &Oracle) -> bool {
+    let watches = position.watches();
+    let is_watched = |event: &&Event| watches.iter().any(|watch| watch.keys.contains(key(event)));
+
+    for revision in position.seen() + 1..=last {
+        let events = oracle.changes(revision).iter().filter(is_watched);
+        position.on_events(revision, &events.cloned().collect::<Vec<_>>(), true);
+    }
+    position.has_turn() || position.is_gone() || position.query().is_some()
+}
+
+/// Returns whether the holder's key was deleted by this time, although its lease lived on.
+fn is_deleted(lost: Option<&Loss>, at: Time, oracle: &Oracle) -> bool {
+    lost.filter(|lost| lost.lease_lives)
+        .and_then(|lost| lost.gone)
+        .is_some_and(|revision| oracle.is_made(revision, at))
 }
 
 /// Returns the first change by which the holder's key lost its place in the queue or its lease.
 fn loss(belief: &Belief, oracle: &Oracle) -> Option<Loss> {
-    let own = queue::key(&belief.lock, belief.lease);
     let mut changes = (belief.token + 1..=oracle.newest()).filter_map(|revision| {
         let mut events = oracle.changes(revision).iter();
-        let mark = match events.find(|event| *key(event) == own)? {
+        let mark = match events.find(|event| *key(event) == belief.key)? {
             Event::Deleted { .. } => Mark::LockKeyDeleted,
             Event::Put { kv, .. } if kv.create_revision != belief.token => Mark::LockKeyReplaced,
             Event::Put { kv, .. } if kv.lease != belief.lease => Mark::LockLeaseRemoved,

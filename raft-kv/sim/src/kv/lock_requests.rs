@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use raft_kv_api::{
     Condition, Delete, Field, Grant, KeyRange, KeyValue, LeaseRequest, Operation, Put, Query,
-    Relation, Step, Transaction,
+    Relation, Revoke, Step, Transaction,
 };
 use raft_kv_client::raw::lock_queue::{self as queue, Entry, Position};
 use raft_kv_client::raw::machine::{Ask, Machine, Read};
@@ -12,9 +12,12 @@ use super::locker::{Locker, Stage, Won};
 use super::user::NewRequest;
 use crate::event_queue::Time;
 
-/// The names of the locks; the first is used most. They are before all ranges of keys that other
-/// clients delete.
-pub(super) const LOCKS: [&str; 2] = ["job0", "job1"];
+/// The names of the locks. They are before all ranges of keys that other clients delete.
+pub(super) const LOCKS: [&str; 2] = ["job0", SEMAPHORE];
+/// The lock that most clients use with the limit 2.
+pub(super) const SEMAPHORE: &str = "job1";
+/// How long most clients prefer the same lock, so that they have to wait.
+const PREFERENCE_SECONDS: u64 = 12;
 
 /// Returns the key that a lock protects.
 fn guarded(lock: &Bytes) -> Bytes {
@@ -28,17 +31,19 @@ impl Locker {
         let won = self.won.clone();
 
         if let Some(query) = self.position.as_ref().and_then(Position::query) {
-            let limit = self.read_limit;
+            let limit = self.read_limit();
             let read = Read::Query(Query { limit, ..query });
             return Some(NewRequest::of(Ask::Read { read, stale: false }));
         }
 
         let ask = match self.stage {
             Stage::Idle => {
-                // Most clients want the same lock, so that they have to wait.
-                let which = usize::from(self.rng.u8(0..4) == 0);
-                self.lock = Bytes::from_static(LOCKS[which].as_bytes());
+                self.choose_lock(now);
                 Ask::Write(Operation::Grant(self.grant()))
+            }
+            // With the same lease, it would keep its lock and its limit for the whole run.
+            Stage::Leased if self.rng.u8(0..8) == 0 => {
+                Ask::Write(Operation::Revoke(Revoke { lease }))
             }
             Stage::Leased => match self.rng.u8(0..6) {
                 0 => self.leased_put(lease),
@@ -81,21 +86,48 @@ impl Locker {
         Some(NewRequest::of(ask))
     }
 
+    /// Chooses the lock for its next lease. Sometimes it uses the semaphore with another limit, or
+    /// as a client of etcd would.
+    fn choose_lock(&mut self, now: Time) {
+        let prefers_first = (now.as_secs() / PREFERENCE_SECONDS).is_multiple_of(2);
+        let is_exception = self.rng.u8(0..6) == 0;
+        let name = LOCKS[usize::from(prefers_first == is_exception)];
+
+        self.lock = Bytes::from_static(name.as_bytes());
+        self.limit = match self.rng.u8(0..24) {
+            0 => None,
+            _ if name != SEMAPHORE => Some(1),
+            1 => Some(1),
+            2 => Some(3),
+            _ => Some(2),
+        };
+    }
+
+    /// Returns the number of keys that it reads of the queue, including its own.
+    fn read_limit(&self) -> u64 {
+        self.own_limit() as u64 + self.waiters_read
+    }
+
+    pub(super) fn own_limit(&self) -> usize {
+        self.limit.unwrap_or(1)
+    }
+
     /// Returns its request to join the queue.
     pub(super) fn entry(&self) -> Entry {
         Entry {
             name: self.lock.clone(),
-            key: queue::key(&self.lock, self.lease()),
+            key: queue::key(&self.lock, self.own_limit(), self.lease()),
             lease: self.lease(),
             value: format!("{}.{}", self.number, self.asked).into(),
             only_if_free: self.asked.is_multiple_of(8),
+            limit: self.limit,
         }
     }
 
     fn enter(&self) -> Ask {
         let mut transaction = self.entry().transaction();
         if let Some(Step::Get(query)) = transaction.then.last_mut() {
-            query.limit = self.read_limit;
+            query.limit = self.read_limit();
         }
         Ask::Write(Operation::Transaction(transaction))
     }

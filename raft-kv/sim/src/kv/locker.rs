@@ -1,7 +1,7 @@
 //! A client that holds leases and locks. It enters the queue, waits for its turn, writes as the
 //! holder, and releases the lock in every possible way, also too late. Sometimes it changes the key
-//! of another client. It follows the recipe of the client library, [`queue`]. Its clock runs at its
-//! own pace, within the margin of the library.
+//! of another client. It follows the recipe of the client library, `lock_queue`. Its clock runs at
+//! its own pace, within the margin of the library.
 
 use std::time::Duration;
 
@@ -12,7 +12,7 @@ use raft_kv_api::{
     Operation, Reply, RequestError, Revoke, Token,
 };
 use raft_kv_client::Cause;
-use raft_kv_client::raw::lock_queue::{self as queue, Entered, Position, Turn};
+use raft_kv_client::raw::lock_queue::{Entered, Position, Turn};
 use raft_kv_client::raw::machine::{Ask, End, Machine, Read, WatchKey, WatchMessage};
 
 use super::held_leases::{Belief, HeldLease};
@@ -29,9 +29,9 @@ pub(super) enum Stage {
     Idle,
     /// It has a lease, but no key in the queue.
     Leased,
-    /// Its key is in the queue, after another one.
+    /// Its key is in the queue, and does not hold the lock yet.
     Waiting,
-    /// Its key is the first one in the queue.
+    /// Its key holds the lock.
     Holding,
 }
 
@@ -53,6 +53,8 @@ pub(super) struct Locker {
     next_at: Time,
     pub(super) stage: Stage,
     pub(super) lock: Bytes,
+    /// Its limit for that lock. With `None`, it behaves like a client of etcd.
+    pub(super) limit: Option<usize>,
     pub(super) held: Option<HeldLease>,
     /// Its previous leases.
     former: Vec<HeldLease>,
@@ -62,8 +64,11 @@ pub(super) struct Locker {
     urgent: Vec<NewRequest>,
     /// What it knows about the queue, while it waits or holds the lock.
     pub(super) position: Option<Position>,
-    /// How many keys it reads of the queue. With fewer than usual, a short queue has a back too.
-    pub(super) read_limit: u64,
+    /// Each position that it has got from a reply.
+    pub(super) positions_read: Vec<(Bytes, Position)>,
+    /// How many more keys than its limit it reads of the queue. With fewer than usual, a short
+    /// queue has a back too.
+    pub(super) waiters_read: u64,
     pub(super) watches: QueueWatches,
     keep_at: Time,
     keeping: bool,
@@ -85,12 +90,14 @@ impl Locker {
             next_at: Time::ZERO,
             stage: Stage::Idle,
             lock: Bytes::from_static(LOCKS[0].as_bytes()),
+            limit: Some(1),
             held: None,
             former: Vec::new(),
             awaits: None,
             urgent: Vec::new(),
             position: None,
-            read_limit: rng.u64(2..=4),
+            positions_read: Vec::new(),
+            waiters_read: rng.u64(1..=3),
             watches: QueueWatches::default(),
             keep_at: Time::ZERO,
             keeping: false,
@@ -241,6 +248,8 @@ impl Locker {
     /// It has entered the queue or read it, and follows the queue from there.
     fn follow(&mut self, position: Position, now: Time, machine: &mut Machine) {
         self.watches.start(now, &position, machine);
+        self.positions_read
+            .push((self.lock.clone(), position.clone()));
         self.position = Some(position);
         self.decide(now, machine);
     }
@@ -261,10 +270,11 @@ impl Locker {
             }
             Turn::Acquired if self.stage == Stage::Waiting => {
                 let token = position.own().create_revision;
+                let key = position.own().key.clone();
                 self.stage = Stage::Holding;
                 self.won = Some(Won {
                     lock: self.lock.clone(),
-                    key: queue::key(&self.lock, held.lease),
+                    key: key.clone(),
                     token,
                 });
 
@@ -272,6 +282,8 @@ impl Locker {
                 self.beliefs.push(Belief {
                     client: self.number,
                     lock: self.lock.clone(),
+                    key,
+                    limit: self.own_limit(),
                     token,
                     from: now,
                     given_up: None,
@@ -294,7 +306,7 @@ impl Locker {
                 self.stage = Stage::Waiting;
                 self.follow(position, now, machine);
             }
-            Some(Entered::Taken { .. }) => {}
+            Some(Entered::Taken { .. } | Entered::OtherLimit { .. }) => {}
             // Without an answer, it may still enter the queue later. So it needs another lease.
             Some(Entered::Found { .. }) | None => self.lose(now, machine),
         }

@@ -11,6 +11,7 @@ use clap::{ArgAction, ArgMatches, Args, Parser, Subcommand, ValueEnum};
 use raft_kv::ServerConfig;
 use raft_kv::backup::ClusterId;
 use raft_kv_command_line::documentation::Shell;
+use raft_kv_command_line::duration;
 use raft_node_disk::parse_cluster_id;
 
 /// Fault-tolerant key-value store for locks, leader election and configuration
@@ -419,7 +420,7 @@ impl std::fmt::Display for Size {
     }
 }
 
-/// A duration: `250ms`, `2s`, `15m` or `1h`.
+/// A duration, such as `250ms` or `1m30s`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Time(pub(crate) Duration);
 
@@ -427,17 +428,9 @@ impl FromStr for Time {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let wrong = || format!("{text:?} is not a duration; use 250ms, 2s, 15m or 1h");
-        let (number, unit) = number_and_unit(text).ok_or_else(wrong)?;
-        let unit_ms = match unit {
-            "ms" => 1,
-            "s" => 1000,
-            "m" => 60_000,
-            "h" => 3_600_000,
-            _ => return Err(wrong()),
-        };
-        let millis = number.checked_mul(unit_ms).ok_or_else(wrong)?;
-        Ok(Self(Duration::from_millis(millis)))
+        duration::parse(text)
+            .map(Self)
+            .map_err(|why| format!("{text:?} is not a duration; {why}"))
     }
 }
 

@@ -14,6 +14,7 @@ use raft_kv::backup::etcd::{
 };
 use raft_kv_api::{bytes_text, counted};
 use raft_kv_command_line::advice;
+use raft_kv_command_line::duration;
 use raft_kv_command_line::quoting::quote_path;
 use raft_kv_store::backup::{BackupWriter, is_stdout};
 
@@ -103,10 +104,10 @@ struct EtcdFlags {
     )]
     auth_jwt_token: Option<String>,
     /// Connection timeout for each member [default and minimum: 10s]
-    #[arg(long, value_name = "TIME", env = "ETCDCTL_DIAL_TIMEOUT", value_parser = go_duration)]
+    #[arg(long, value_name = "TIME", env = "ETCDCTL_DIAL_TIMEOUT", value_parser = duration::parse)]
     dial_timeout: Option<Duration>,
     /// Timeout for each request [default and minimum: 2m]
-    #[arg(long, value_name = "TIME", env = "ETCDCTL_COMMAND_TIMEOUT", value_parser = go_duration)]
+    #[arg(long, value_name = "TIME", env = "ETCDCTL_COMMAND_TIMEOUT", value_parser = duration::parse)]
     command_timeout: Option<Duration>,
     /// Not supported
     #[arg(long, short, env = "ETCDCTL_DISCOVERY_SRV", hide = true)]
@@ -163,31 +164,6 @@ impl EtcdFlags {
             password: password.to_owned(),
         }))
     }
-}
-
-/// Reads a duration as etcdctl does, such as `1m30s` or `0.5s`.
-fn go_duration(text: &str) -> Result<Duration, &'static str> {
-    const WRONG: &str = "use a duration such as 500ms, 1.5s or 1m30s";
-    let is_number = |c: char| c.is_ascii_digit() || c == '.';
-    let numbers = text.split(|c| !is_number(c)).filter(|it| !it.is_empty());
-    let mut units = text.split(is_number).filter(|it| !it.is_empty());
-
-    let mut seconds = 0.0;
-    for number in numbers {
-        let unit = match units.next() {
-            Some("h") => 3600.0,
-            Some("m") => 60.0,
-            Some("s") => 1.0,
-            Some("ms") => 0.001,
-            None if number == "0" => 0.0,
-            _ => return Err(WRONG),
-        };
-        seconds += unit * number.parse::<f64>().map_err(|_| WRONG)?;
-    }
-
-    let is_complete = text.starts_with(is_number) && units.next().is_none();
-    let time = Duration::try_from_secs_f64(seconds).ok();
-    time.filter(|_| is_complete).ok_or(WRONG)
 }
 
 pub(crate) fn run_from_etcd(flags: FromEtcdFlags) -> Result<(), Failure> {

@@ -80,6 +80,14 @@ impl Page {
     }
 
     fn handle(&self, mut stream: &TcpStream) {
+        // A browser opens connections in advance. It would take an error on an idle one for the
+        // response to its next request.
+        let has_request = stream.set_read_timeout(Some(REQUEST_WITHIN)).is_ok()
+            && stream.peek(&mut [0]).is_ok_and(|bytes| bytes > 0);
+        if !has_request {
+            return;
+        }
+
         let (status, kind, body) = match read_request(stream) {
             Ok(request) => self.answer(&request),
             Err(error) => ("400 Bad Request", "text/plain", format!("{error:#}")),
@@ -185,7 +193,6 @@ fn is_literal(word: &str) -> bool {
 }
 
 fn read_request(stream: &TcpStream) -> Result<Request> {
-    stream.set_read_timeout(Some(REQUEST_WITHIN))?;
     // Limit the size, so that an endless request cannot fill the memory.
     let mut reader = BufReader::new(stream.take(REQUEST_BYTES_MAX));
 
@@ -242,6 +249,17 @@ mod tests {
     use std::sync::mpsc;
 
     use super::*;
+
+    #[test]
+    fn an_idle_connection_is_closed_without_a_response() {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let mut idle = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
+        Page::serve(listener, Feed::new(None), mpsc::channel().0).unwrap();
+
+        let mut response = String::new();
+        idle.read_to_string(&mut response).unwrap();
+        assert_eq!(response, "");
+    }
 
     #[test]
     fn the_page_can_only_send_harmless_commands() {

@@ -21,7 +21,7 @@ use tokio::time::sleep;
 use super::deadlines::{Deadlines, Moment};
 use super::launch::{AT_ONCE, WATCHDOG, WITH_GRACE_PERIOD, this_program};
 use super::messages::{Cause, LineBuffer, Order, Report, parse, send_with, to_line};
-use super::process_group::{ProcessGroup, adopt_orphans};
+use super::process_group::{ProcessGroup, Status, adopt_orphans};
 use super::signals::Signals;
 
 /// How often to check that the watchdog works. It does not if it was stopped.
@@ -57,8 +57,8 @@ pub(super) struct End {
 /// Why a command has ended.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum EndReason {
-    /// It exited. This is its exit status, as a shell reports it.
-    Exited(u8),
+    /// It exited, or a signal from somebody else ended it.
+    Exited(Status),
     /// It was killed, or never started, because the lock might be lost.
     LockLost,
     /// It was killed, because its watchdog was killed.
@@ -84,7 +84,14 @@ pub(super) async fn run(
 
     // In a script, the next program may need the terminal that the command had.
     if let (Some(terminal), Some(group)) = (&holder.terminal, holder.group) {
+        let had_terminal = terminal.has_foreground(group.id());
         terminal.take_back(group.id());
+
+        // Ctrl-C has reached only the command. Pass it on to the script around this process.
+        let by_sigint = EndReason::Exited(Status::Signaled(Signal::INT.as_raw()));
+        if had_terminal && end.reason == by_sigint {
+            let _ = kill_current_process_group(Signal::INT);
+        }
     }
     Ok(end)
 }
@@ -199,7 +206,7 @@ impl Holder {
                 gone,
             } => {
                 let reason = match cause {
-                    Cause::Exit => EndReason::Exited(status.code()),
+                    Cause::Exit => EndReason::Exited(status),
                     Cause::Deadline => EndReason::LockLost,
                     // This holder is not gone, so the connection between the two has failed.
                     Cause::HolderGone => EndReason::WatchdogKilled,

@@ -147,7 +147,7 @@ impl Request {
                 if let Err(error) = released {
                     Failure::from(error).answered().print(&mut context.output)?;
                 }
-                Ok(status)
+                Ok(status.code())
             }
             EndReason::LockLost => Err(lost(
                 context,

@@ -5,7 +5,8 @@ use std::io;
 use std::task::{Context, Poll, Waker};
 
 use rustix::process::Signal;
-use tokio::signal::unix::{SignalKind, signal};
+
+use crate::system::catch_signal;
 
 /// The signals that the holder forwards to its command.
 const FORWARDED: [Signal; 9] = [
@@ -55,7 +56,7 @@ impl Signals {
             .iter()
             .filter(|signal| even_if_ignored.contains(signal) || !is_ignored(signal.as_raw()))
             .map(|signal| signal.as_raw())
-            .map(|number| Ok((number, signal(SignalKind::from_raw(number))?)));
+            .map(|number| Ok((number, catch_signal(number)?)));
         Ok(Signals {
             caught: caught.collect::<io::Result<_>>()?,
         })
@@ -67,7 +68,7 @@ impl Signals {
     }
 
     /// The number of a signal that has arrived already.
-    pub(super) fn arrived(&mut self) -> Option<i32> {
+    pub(crate) fn arrived(&mut self) -> Option<i32> {
         match self.poll(&mut Context::from_waker(Waker::noop())) {
             Poll::Ready(number) => Some(number),
             Poll::Pending => None,

@@ -142,12 +142,15 @@ function tellVotes({ at, message, from, to, term, granted }) {
     if (!elections.has(term)) elections.set(term, { asked: new Set(), votes: new Map(), line: tell(at, "") });
     const { asked, votes, line } = elections.get(term);
     asked.add(from);
-    write(line, `${capital(named([...asked].sort()))} ${asked.size > 1 ? "ask" : "asks"} for votes in term ${term}.`);
-    if (message === 3) {
-      // A candidate votes for itself.
-      if (!votes.has(from)) votes.set(from, new Set([from]));
-      tellFailed(term - 1);
-    }
+    // A candidate votes for itself.
+    if (message === 3 && !votes.has(from)) votes.set(from, new Set([from]));
+
+    // A pre-vote changes no term. Only a node that wins it starts an election.
+    const [askers, question] = votes.size
+      ? [[...votes.keys()], `for votes in term ${term}`]
+      : [[...asked], `whether an election for term ${term} could succeed (PreVote)`];
+    write(line, `${capital(named(askers.sort()))} ${askers.length > 1 ? "ask" : "asks"} ${question}.`);
+    if (message === 3) tellFailed(term - 1);
   } else if (granted && message === 4) {
     elections.get(term)?.votes.get(to)?.add(from);
   } else if (granted === false && lacksEntries(nodes.get(to), nodes.get(from))) {
@@ -567,11 +570,12 @@ function drawButtons(node, place) {
 function drawVerdict() {
   const spare = connected().length - majority();
   const now = leader();
+  const tolerance = further => `Tolerates ${["no", "one"][spare] ?? spare} ${further}${spare > 1 ? "failures" : "failure"}.`;
   const [look, text] = spare < 0
     ? ["bad", `✕ No quorum: ${connected().length} of ${nodes.size} nodes are connected, and ${majority()} are needed`]
     : !now ? ["warn", "▲ No leader at this moment: an election is on its way"]
-    : !spare ? ["warn", `▲ Works, but the next failure stops it: node ${now.id} leads in term ${now.term}`]
-    : ["good", `● Works: node ${now.id} leads in term ${now.term}, and ${spare} ${broken().length ? "more " : ""}${spare > 1 ? "nodes" : "node"} may fail`];
+    : broken().length ? ["warn", `▲ Degraded: node ${now.id} leads in term ${now.term}. ${tolerance("further ")}`]
+    : ["good", `● Healthy: node ${now.id} leads in term ${now.term}. ${tolerance("")}`];
   byId("verdict").className = look;
   write(byId("verdict"), text);
   byId("repair").hidden = !broken().length;

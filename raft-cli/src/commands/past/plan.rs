@@ -1,4 +1,4 @@
-//! The writes of a revert, and their division into transactions.
+//! The writes of a revert or a sync, and their division into transactions.
 //!
 //! A plan has its own copy of the values. So it does not matter if the history is compacted after
 //! the preview, which the writes of a large revert can cause themselves.
@@ -8,16 +8,16 @@ use std::fmt;
 use bytes::Bytes;
 use raft_kv_client::api::{Delete, KeyRange, PARTS_MAX, Put, STEPS_MAX, Step};
 
-use crate::commands::past::comparison::Difference;
-use crate::commands::past::undo::history_bytes;
+use super::comparison::Difference;
+use super::undo::history_bytes;
 use crate::failure::Failure;
 use crate::spool::{Spool, SpoolReader};
 
 /// The most keys in one transaction.
-const KEYS_MAX: usize = 10_000;
+pub(super) const KEYS_MAX: usize = 10_000;
 /// The most bytes of keys and values in one transaction, unless it has a single key. Their encoding
 /// must fit into a request of 2 MiB.
-const BYTES_MAX: usize = 3 << 19;
+pub(super) const BYTES_MAX: usize = 3 << 19;
 
 // The largest transaction fits, with its nested transactions and its condition.
 const _: () = assert!(KEYS_MAX + KEYS_MAX.div_ceil(STEPS_MAX) < PARTS_MAX);
@@ -60,7 +60,7 @@ impl fmt::Display for Counts {
     }
 }
 
-/// Whether a revert leaves a key alone, because it could bring a lock back or take one away. A key
+/// Whether a plan leaves a key alone, because it could bring a lock back or take one away. A key
 /// that has only got a lease since is no lock, unless it was created again.
 pub(super) fn is_skipped(difference: &Difference) -> bool {
     difference.new_has_lease || (difference.old_has_lease && !difference.has_stayed)

@@ -4,29 +4,24 @@
 //! become a [`Plan`], which is all that is written later. The [`Writer`] writes the plan only while
 //! nobody else has changed the keys since the revision of the preview.
 
-mod plan;
-
 use clap::Args;
 use indicatif::ProgressBar;
 use raft_kv_client::api::{Revision, Step};
-use serde_json::json;
 
-use self::plan::{Counts, Plan, Transactions, is_skipped};
-use super::comparison::{Comparison, Difference, State, Values};
+use super::comparison::{Comparison, State, Values};
+use super::plan::{Counts, Plan, Transactions};
+use super::preview::{Preview, Summary, nothing_changed};
 use super::selection::Selection;
 use super::undo::{Capacity, is_compacted, revert_command};
 use super::writer::Writer;
 use super::{check_exists, newest_revision};
-use crate::confirm::{can_ask, confirm};
+use crate::confirm::require_yes;
 use crate::context::Context;
 use crate::failure::{Exit, Failure, Outcome};
 use crate::many_keys::grouped;
-use crate::output::{Output, note};
+use crate::output::note;
 use crate::progress;
 use crate::values::revision;
-
-/// How many keys of each action the preview lists at a terminal, without --dry-run.
-const LISTED_MAX: u64 = 10;
 
 /// Undo changes: roll keys back to an earlier revision
 ///
@@ -68,6 +63,14 @@ pub(crate) struct RevertArgs {
 }
 
 pub(crate) async fn revert(context: &mut Context, args: RevertArgs) -> Outcome {
+    let outcome = revert_keys(context, &args).await;
+    if args.dry_run {
+        return outcome;
+    }
+    outcome.map_err(|failure| failure.needs_read_and_write(&args.selection.keys()))
+}
+
+async fn revert_keys(context: &mut Context, args: &RevertArgs) -> Outcome {
     // An empty prefix is usually a mistake: the variable of a script is not set.
     if args.selection.is_empty_prefix() {
         return Err(Failure::usage("an empty prefix selects every key")
@@ -87,18 +90,19 @@ pub(crate) async fn revert(context: &mut Context, args: RevertArgs) -> Outcome {
     let checked = writer.check_unchanged_until(previewed).await;
     checked.map_err(nothing_changed)?;
 
-    let plan = preview(context, &args, previewed).await;
-    let plan = plan.map_err(|failure| preview_failure(failure, &args))?;
+    let plan = preview(context, args, previewed).await;
+    let plan = plan.map_err(|failure| preview_failure(failure, args))?;
     let counts = plan.counts();
-    explain(context, &args, counts, previewed);
+    explain(context, args, counts, previewed);
     let mut summary = Summary {
+        action: "revert",
         is_undoable: true,
         counts,
         previewed,
         is_dry_run: args.dry_run,
     };
     if counts.written() == 0 {
-        return report_no_writes(context, &args, &summary).await;
+        return report_no_writes(context, args, &summary).await;
     }
 
     let capacity = Capacity::read(context).await?;
@@ -113,10 +117,13 @@ pub(crate) async fn revert(context: &mut Context, args: RevertArgs) -> Outcome {
         writer.check_rights().await?;
     }
     if !args.yes {
-        ask(context, &args, counts)?;
+        require_yes(
+            context,
+            &format!("Revert to revision {}: {counts}?", args.to),
+        )?;
     }
 
-    carry_out(context, &args, writer, plan, summary).await
+    carry_out(context, args, writer, plan, summary).await
 }
 
 /// Writes the plan, and says how to go on or back.
@@ -182,35 +189,11 @@ async fn preview(
         State::at(&client, &keys, args.to),
     );
 
-    let output = &mut context.output;
-    let is_brief = output.is_terminal() && !output.is_json() && !args.dry_run;
-    let mut plan = Plan::new();
-    let mut unlisted: u64 = 0;
+    let mut preview = Preview::new(&mut context.output, args.dry_run, Values::Whole);
     while let Some(difference) = comparison.next().await? {
-        // Each action has its own limit, so that many creations do not hide one deletion.
-        if plan.add(&difference)? > LISTED_MAX && is_brief {
-            unlisted += 1;
-        } else {
-            print_difference(output, &difference, is_brief)?;
-        }
+        preview.add(&difference)?;
     }
-
-    if unlisted > 0 {
-        output.line(format!("… and {unlisted} more; --dry-run lists all"))?;
-    }
-    output.flush()?;
-    Ok(plan)
-}
-
-fn print_difference(output: &mut Output, difference: &Difference, is_brief: bool) -> Outcome {
-    let (action, values) = if is_skipped(difference) {
-        ("skip", Values::Omitted)
-    } else if is_brief {
-        (difference.action(), Values::Shortened)
-    } else {
-        (difference.action(), Values::Whole)
-    };
-    Ok(difference.print(output, action, values)?)
+    preview.finish()
 }
 
 fn preview_failure(failure: Failure, args: &RevertArgs) -> Failure {
@@ -276,17 +259,6 @@ async fn explain_no_difference(
     Ok(())
 }
 
-fn ask(context: &mut Context, args: &RevertArgs, counts: Counts) -> Outcome {
-    if !can_ask() {
-        let message = "nothing was changed, because there is no terminal to confirm on";
-        return Err(Failure::usage(message).hint("add --yes to make these changes"));
-    }
-    confirm(
-        context,
-        &format!("Revert to revision {}: {counts}?", args.to),
-    )
-}
-
 /// A bar for standard error, if that is a terminal and the revert takes a while.
 fn progress_bar(counts: Counts) -> ProgressBar {
     if counts.transactions > 1 {
@@ -340,52 +312,4 @@ async fn continuation_hint(context: &Context, args: &RevertArgs) -> String {
 
     let revert = revert_command(context, &args.selection.keys(), to);
     format!("to continue, and also undo what others have written since: {revert}")
-}
-
-fn nothing_changed(mut failure: Failure) -> Failure {
-    failure.message = format!("nothing was changed: {}", failure.message);
-    failure
-}
-
-/// What the last line of the output says.
-struct Summary {
-    counts: Counts,
-    previewed: Revision,
-    is_dry_run: bool,
-    is_undoable: bool,
-}
-
-impl Summary {
-    fn print_written(&self, output: &mut Output, revision: Revision, undo: &str) -> Outcome {
-        let mut text = format!("OK {revision}");
-        if self.counts.skipped > 0 {
-            text += &format!(", {} skipped", self.counts.skipped);
-        }
-        if self.is_undoable {
-            let except = if self.counts.unleased > 0 {
-                ", except for keys that had a lease"
-            } else {
-                ""
-            };
-            text += &format!("; to undo this revert{except}: {undo}");
-        }
-        self.print(output, &text, Some(revision))
-    }
-
-    /// `revision` is that of the last write, if there was one.
-    fn print(&self, output: &mut Output, text: &str, revision: Option<Revision>) -> Outcome {
-        let json = json!({
-            "type": "result",
-            "created": self.counts.created,
-            "changed": self.counts.changed,
-            "deleted": self.counts.deleted,
-            "skipped": self.counts.skipped,
-            "transactions": self.counts.transactions,
-            "dry_run": self.is_dry_run,
-            "undoable": self.is_undoable,
-            "preview_revision": self.previewed,
-            "revision": revision,
-        });
-        Ok(output.result(text, &json)?)
-    }
 }

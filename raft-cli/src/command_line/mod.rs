@@ -1,5 +1,8 @@
 //! The command line: parses it, and adds hints to the parser's errors.
 
+mod etcdctl;
+mod help;
+
 use std::ffi::OsString;
 
 use clap::error::{ContextKind, ContextValue, ErrorKind};
@@ -53,8 +56,6 @@ pub(crate) enum Command {
     /// command; `exit` or Ctrl-D leaves the shell.
     #[command(after_help = "Example:\n  printf 'put a 1\\nget a\\n' | raft-cli shell")]
     Shell,
-    // List `lock` before `elect`, whose help refers to it.
-    #[command(display_order = 7)]
     Lock(LockArgs),
     #[command(subcommand)]
     Certs(CertsCommand),
@@ -86,6 +87,9 @@ pub(crate) struct ShellLine {
 /// Parses the arguments of the program, and the environment variables.
 pub(crate) fn parse(words: &[OsString]) -> Result<Cli, clap::Error> {
     parse_with_hints(words).map_err(|mut error| {
+        if help::is_help(&error) {
+            return help::lay_out(Cli::command(), words).unwrap_or(error);
+        }
         if let Some(usage) = full_usage(&error) {
             error.insert(ContextKind::Usage, usage);
         }
@@ -142,7 +146,12 @@ impl CommandLine for ShellLine {
 fn parse_with_hints<L: CommandLine>(words: &[OsString]) -> Result<L, clap::Error> {
     let mut error = match try_parse::<L>(words) {
         Err(error) if lacks_prefix(&error) => error,
-        Err(error) => return Err(suggest_prefix::<L>(error, words)),
+        Err(error) => {
+            return Err(etcdctl::suggest_equivalent(
+                suggest_prefix::<L>(error, words),
+                words,
+            ));
+        }
         parsed => return parsed,
     };
 
@@ -196,7 +205,7 @@ fn parse_key_as_prefix<L: CommandLine>(words: &[OsString]) -> Option<L> {
 
     // Parsed without the option, the line shows which word was meant as the prefix.
     let key = match try_parse::<L>(&words).ok()?.shell_command()? {
-        ShellCommand::Get(get) => get.key,
+        ShellCommand::Get(get) => get.range.key,
         ShellCommand::Range(range) => range.key,
         ShellCommand::Ls(ls) => ls.start,
         ShellCommand::Delete(delete) => delete.key,

@@ -1,0 +1,114 @@
+//! The layout of the help: the commands are grouped, and only the first page has the global options.
+
+use std::ffi::OsString;
+use std::fmt::Write;
+
+use clap::Command;
+use clap::error::{Error, ErrorKind};
+use raft_kv_command_line::environment;
+
+const GROUPS: [(&str, &[&str]); 6] = [
+    (
+        "Keys",
+        &["put", "get", "range", "ls", "delete", "txn", "watch"],
+    ),
+    ("Locks and leases", &["lock", "elect", "locks", "lease"]),
+    (
+        "History and files",
+        &["history", "diff", "revert", "export", "import", "compact"],
+    ),
+    (
+        "Cluster",
+        &["status", "health", "check", "leader", "member", "snapshot"],
+    ),
+    ("Security", &["certs", "user", "role", "access"]),
+    ("Tools", &["shell", "bench", "completions", "help"]),
+];
+
+const INTRODUCTION: &str = "{about-with-newline}\n{usage-heading} {usage}\n\n";
+const GLOBAL_OPTIONS: &str =
+    "`raft-cli --help` explains the global options, such as --endpoints and -o json.";
+
+/// Whether the parser's result is a page of the help.
+pub(super) fn is_help(error: &Error) -> bool {
+    matches!(
+        error.kind(),
+        ErrorKind::DisplayHelp | ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand
+    )
+}
+
+/// Returns the page that `words` ask for. This builds all commands, which other runs need not pay
+/// for.
+pub(super) fn lay_out(mut program: Command, words: &[OsString]) -> Option<Error> {
+    // This copies the global options to each command.
+    program.build();
+
+    let commands = command_list(&program);
+    let program = program
+        .help_template(format!(
+            "{INTRODUCTION}{commands}Global options:\n{{options}}{{after-help}}"
+        ))
+        .mut_subcommands(hide_global_options);
+    environment::parse(program, words).err()
+}
+
+fn command_list(program: &Command) -> String {
+    let mut list = String::new();
+    for (heading, names) in GROUPS {
+        // Writing to a string cannot fail.
+        let _ = writeln!(list, "{heading}:");
+        for command in names
+            .iter()
+            .filter_map(|name| program.find_subcommand(name))
+        {
+            let about = command
+                .get_about()
+                .map(ToString::to_string)
+                .unwrap_or_default();
+            let aliases: Vec<&str> = command.get_visible_aliases().collect();
+            let _ = write!(list, "  {:<11}  {about}", command.get_name());
+            if !aliases.is_empty() {
+                let _ = write!(list, " [also: {}]", aliases.join(", "));
+            }
+            list.push('\n');
+        }
+        list.push('\n');
+    }
+    list
+}
+
+fn hide_global_options(command: Command) -> Command {
+    command
+        .help_template(format!(
+            "{INTRODUCTION}{{all-args}}{{after-help}}\n\n{GLOBAL_OPTIONS}"
+        ))
+        .mut_args(|option| {
+            let is_hidden = option.is_hide_set() || option.is_global_set();
+            option.hide(is_hidden)
+        })
+        .mut_subcommands(hide_global_options)
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::CommandFactory;
+
+    use super::*;
+    use crate::command_line::Cli;
+
+    #[test]
+    fn each_visible_command_is_in_one_group() {
+        let mut program = Cli::command();
+        program.build();
+        let mut visible: Vec<&str> = program
+            .get_subcommands()
+            .filter(|command| !command.is_hide_set())
+            .map(Command::get_name)
+            .collect();
+        let mut grouped = GROUPS.map(|(_, names)| names).concat();
+
+        visible.sort_unstable();
+        grouped.sort_unstable();
+        assert_eq!(grouped, visible);
+    }
+}

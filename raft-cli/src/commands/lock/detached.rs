@@ -1,0 +1,93 @@
+//! `lock --lease`: a lock that outlives this process.
+
+use raft_kv_client::LockError;
+use raft_kv_client::api::LeaseId;
+use raft_kv_command_line::quoting::quote;
+use serde_json::json;
+
+use super::{ExitResult, Request, Signals, cannot, end_at_signals};
+use crate::commands::lease;
+use crate::context::{Context, status_of_signal};
+use crate::failure::{Exit, Failure};
+use crate::output::{bytes_json, note};
+use crate::values::{ends_with_separator, format_lease_id};
+
+impl Request {
+    /// Waits for the lock, and prints its token. If a signal arrives first, leaves the queue.
+    pub(super) async fn acquire_detached(
+        &self,
+        context: &mut Context,
+        lease: LeaseId,
+    ) -> ExitResult {
+        if ends_with_separator() {
+            return Err(Failure::usage("--lease takes no command"));
+        }
+
+        let mut signals = Signals::ending(false).map_err(|error| cannot("catch signals", error))?;
+        let mut interrupt = None;
+        let interruption = async {
+            interrupt = Some(signals.next().await);
+            // With a second signal, the user does not want to wait until the key is deleted.
+            end_at_signals(context);
+        };
+        let acquire = self
+            .options(context)
+            .detached(lease)
+            .acquire_unless(interruption);
+        let result = self.report_waiting(context, acquire).await;
+
+        let interrupt = interrupt.or_else(|| signals.arrived());
+        end_at_signals(context);
+        match (result, interrupt) {
+            (Ok(held), _) => {
+                let printed = self.print(&mut context.output, &held.key, held.token, lease);
+                printed
+                    .map_err(|error| Failure::from(error).if_output_closed("the lock is held"))?;
+
+                // The script must not go on as if it had not been stopped.
+                if interrupt.is_some() {
+                    note("the signal came too late, so the lock is held; --release releases it");
+                }
+                Ok(interrupt.map_or(0, status_of_signal))
+            }
+            (Err(LockError::GivenUp), Some(signal)) => Ok(status_of_signal(signal)),
+            (Err(error), _) => Err(self.detached_failure(error, lease)),
+        }
+    }
+
+    /// Releases the lock, or leaves its queue. Succeeds also if there is nothing to release.
+    pub(super) async fn release_detached(
+        &self,
+        context: &mut Context,
+        lease: LeaseId,
+    ) -> ExitResult {
+        let client = context.client();
+        let released = client.release_detached(self.name_bytes(), lease).await;
+        let released = released.map_err(|error| self.detached_failure(error, lease))?;
+
+        let text = if released { "released" } else { "not held" };
+        let json = json!({
+            "name": bytes_json(&self.name_bytes()),
+            "lease": format_lease_id(lease),
+            "released": released,
+        });
+        context.output.result(text, &json)?;
+        context.output.flush()?;
+        Ok(0)
+    }
+
+    fn detached_failure(&self, error: LockError, lease: LeaseId) -> Failure {
+        match error {
+            LockError::NoSuchLease => lease::not_found(lease)
+                .hint("it may have expired; `raft-cli lease grant 30m` creates one"),
+            LockError::Unknown(_) => {
+                let name = quote(&self.name);
+                let lease = format_lease_id(lease);
+                Failure::new(Exit::Unknown, error.to_string()).hint(format!(
+                    "repeat this command, or run `raft-cli lock {name} --lease {lease} --release`"
+                ))
+            }
+            error => self.failure(error),
+        }
+    }
+}

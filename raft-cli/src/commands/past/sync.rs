@@ -1,0 +1,210 @@
+//! `import --sync`: makes a prefix equal to a file or a directory.
+//!
+//! It works like `revert`, but takes its target from the input, and writes only one transaction.
+
+use std::path::Path;
+
+use bytes::Bytes;
+use raft_kv_api::bytes_text;
+use raft_kv_client::api::{KeyRange, Revision, Step};
+use raft_kv_command_line::quoting::quote;
+
+use super::comparison::{Comparison, State, Values};
+use super::plan::{BYTES_MAX, Counts, KEYS_MAX, Plan};
+use super::preview::{Preview, Summary, nothing_changed};
+use super::sorted_input::SortedInput;
+use super::undo::{Capacity, revert_command};
+use super::writer::Writer;
+use super::{check_exists, newest_revision};
+use crate::confirm::require_yes;
+use crate::context::Context;
+use crate::failure::{Exit, Failure, Outcome};
+use crate::many_keys::grouped;
+use crate::output::{DisplayKey, note};
+use crate::values::{check_whole_prefix, prefix_option};
+
+/// The arguments of `import` that matter for a sync.
+pub(crate) struct SyncRequest<'a> {
+    pub(crate) input: &'a Path,
+    pub(crate) prefix: Bytes,
+    pub(crate) is_confirmed: bool,
+    pub(crate) is_dry_run: bool,
+    pub(crate) hides_values: bool,
+    pub(crate) if_unchanged_since: Option<Revision>,
+}
+
+pub(crate) async fn sync(context: &mut Context, request: SyncRequest<'_>) -> Outcome {
+    let keys = KeyRange::Prefix(request.prefix.clone());
+    let outcome = sync_keys(context, &request, keys.clone()).await;
+    if request.is_dry_run {
+        return outcome;
+    }
+    outcome.map_err(|failure| failure.needs_read_and_write(&keys))
+}
+
+async fn sync_keys(context: &mut Context, request: &SyncRequest<'_>, keys: KeyRange) -> Outcome {
+    // The input comes first, because a pipe may be slow, and the preview should be recent.
+    let target = read_target(context, request, &keys)?;
+
+    let client = context.patient_client();
+    let previewed = newest_revision(&client, &keys).await?;
+    let approved = request.if_unchanged_since.unwrap_or(previewed);
+    check_exists(approved, previewed)?;
+    let mut writer = Writer::new(client.clone(), keys.clone(), approved);
+    let checked = writer.check_unchanged_until(previewed).await;
+    checked.map_err(nothing_changed)?;
+
+    let comparison = Comparison::new(State::at(&client, &keys, previewed), target);
+    let plan = preview(context, request, comparison).await;
+    // A closed output counts as success, which a pipeline would take for "no drift".
+    let plan = plan.map_err(|failure| failure.if_output_closed("nothing was changed"))?;
+    let counts = plan.counts();
+    check_atomic(counts)?;
+
+    let mut summary = Summary {
+        action: "sync",
+        counts,
+        previewed,
+        is_dry_run: request.is_dry_run,
+        is_undoable: true,
+    };
+    if counts.written() == 0 {
+        return summary.print(&mut context.output, "nothing to change", None);
+    }
+
+    let capacity = Capacity::read(context).await?;
+    summary.is_undoable = capacity.fits_or_warn(counts.history_bytes);
+    if request.is_dry_run {
+        return report_drift(context, request, &summary);
+    }
+    if !request.is_confirmed {
+        let prefix = DisplayKey(&request.prefix);
+        require_yes(context, &format!("Sync {prefix}: {counts}?"))?;
+    }
+
+    write(context, &mut writer, plan).await?;
+    let undo = revert_command(context, &keys, previewed);
+    summary.print_written(&mut context.output, writer.revision(), &undo)
+}
+
+/// Reads the input. Fails if a sync with it would delete keys by mistake.
+fn read_target(
+    context: &Context,
+    request: &SyncRequest<'_>,
+    keys: &KeyRange,
+) -> Result<State, Failure> {
+    check_whole_prefix(&request.prefix)?;
+    let input = SortedInput::read(context, request.input, keys)?;
+    let prefix = DisplayKey(&request.prefix);
+
+    if input.coverage.has_list {
+        let failure = Failure::usage("the input is a list of keys that may be incomplete");
+        return Err(failure.hint("use the output of `export`, or a directory"));
+    }
+    if let Some(exported) = input.narrower_prefix(keys) {
+        let message = format!(
+            "the export has only keys that start with {}, so all other keys under {prefix} would be deleted",
+            DisplayKey(exported)
+        );
+        return Err(Failure::usage(message).hint(format!("use {}", prefix_option(exported))));
+    }
+    if input.unleased == 0 {
+        let message = format!("the input has no key under {prefix}, so nothing was changed");
+        let option = prefix_option(&request.prefix);
+        return Err(Failure::usage(message).hint(format!(
+            "to delete all keys there, also those with a lease, run `raft-cli delete {option}`"
+        )));
+    }
+
+    if input.unselected > 0 {
+        let count = input.unselected;
+        note(format_args!(
+            "keys of the input that do not start with {prefix} are ignored: {count}"
+        ));
+    }
+    Ok(State::Spooled(input.records))
+}
+
+/// Prints what would change, and returns it as a plan.
+async fn preview(
+    context: &mut Context,
+    request: &SyncRequest<'_>,
+    mut comparison: Comparison,
+) -> Result<Plan, Failure> {
+    // People also read the logs of a pipeline.
+    let values = if request.hides_values {
+        Values::Omitted
+    } else {
+        Values::Reviewable
+    };
+    let mut preview = Preview::new(&mut context.output, request.is_dry_run, values);
+    while let Some(difference) = comparison.next().await? {
+        // A sync that skipped this key would report success without the value of the input.
+        if difference.old_has_lease && difference.new.is_some() && !difference.new_has_lease {
+            let key = DisplayKey(&difference.key);
+            let message =
+                format!("nothing was changed: key {key} of the input exists with a lease");
+            return Err(Failure::new(Exit::Refused, message)
+                .hint("delete that key, or remove it from the input"));
+        }
+        preview.add(&difference)?;
+    }
+
+    let plan = preview.finish()?;
+    if plan.counts().skipped > 0 {
+        note("skipped keys have a lease, here or in the input; they stay as they are");
+    }
+    Ok(plan)
+}
+
+/// Fails if the changes do not fit into one revision.
+fn check_atomic(counts: Counts) -> Outcome {
+    if counts.transactions <= 1 {
+        return Ok(());
+    }
+
+    let bytes = bytes_text(BYTES_MAX as u64);
+    let message = format!(
+        "nothing was changed: one revision takes at most {KEYS_MAX} changed keys with {bytes}, and this would {counts}"
+    );
+    Err(Failure::new(Exit::Refused, message).hint("sync a part at a time: a subdirectory with its own prefix, or a file with a longer --prefix"))
+}
+
+/// Ends a dry run that has found differences.
+fn report_drift(context: &mut Context, request: &SyncRequest<'_>, summary: &Summary) -> Outcome {
+    let mut options = format!("--sync --yes --if-unchanged-since {}", summary.previewed);
+    if request.hides_values {
+        options += " --keys-only";
+    }
+    let command = context.command_line(
+        "import",
+        &KeyRange::Prefix(request.prefix.clone()),
+        &options,
+    );
+    let hint = format!(
+        "to make exactly these changes: {command} -- {}",
+        quote(request.input)
+    );
+
+    // A closed output must not hide the drift.
+    let _ = summary.print(
+        &mut context.output,
+        &format!("would {}", summary.counts),
+        None,
+    );
+    let failure = Failure::new(Exit::ConditionFailed, "the keys differ from the input");
+    Err(failure.hint(hint).answered())
+}
+
+async fn write(context: &Context, writer: &mut Writer, plan: Plan) -> Outcome {
+    let steps = plan.into_transactions()?.read()?.unwrap_or_default();
+    let groups: Vec<Step> = grouped(&steps).collect();
+
+    let write = async { writer.write(&groups).await.map(drop) };
+    match context.interrupt.or_stop(write).await {
+        Ok(()) => Ok(()),
+        Err(failure) if failure.exit == Exit::Unknown => Err(failure
+            .hint("all changes were made, or none; run it again without --if-unchanged-since")),
+        Err(failure) => Err(nothing_changed(failure)),
+    }
+}

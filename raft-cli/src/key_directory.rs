@@ -1,0 +1,121 @@
+//! Reads a directory with one file for each key, such as a checkout from Git.
+//!
+//! A key is the prefix and the path of its file within the directory. The value is the file's exact
+//! content. Names that begin with `.git` are skipped, such as `.git` and `.gitignore`. A symbolic
+//! link is an error, because a commit could point it at any secret of the machine.
+
+use std::collections::BTreeMap;
+use std::fs::{self, File};
+use std::io::{self, Read};
+use std::path::{Path, PathBuf};
+
+use bytes::Bytes;
+use raft_kv_api::{VALUE_BYTES_MAX, validate_key};
+
+use crate::failure::{Exit, Failure, Outcome};
+use crate::key_file::Record;
+use crate::values::check_whole_prefix;
+
+/// Passes a record for each file to `accept`, in the order of the keys.
+pub(crate) fn read(
+    directory: &Path,
+    prefix: &[u8],
+    mut accept: impl FnMut(Record) -> Outcome,
+) -> Outcome {
+    if prefix.is_empty() {
+        let message = format!(
+            "{} is a directory, whose keys need a prefix",
+            directory.display()
+        );
+        return Err(Failure::usage(message).hint("name it with an option such as --prefix app/"));
+    }
+    check_whole_prefix(prefix)?;
+    check_location(directory)?;
+
+    let mut files = BTreeMap::new();
+    find_files(directory, prefix, &mut files)?;
+    for (key, path) in files {
+        let key = Bytes::from(key);
+        validate_key(&key)
+            .map_err(|error| Failure::new(Exit::Refused, format!("{}: {error}", path.display())))?;
+        accept(Record {
+            key,
+            value: read_value(&path)?.into(),
+            lease: 0,
+        })?;
+    }
+    Ok(())
+}
+
+/// Fails if the directory is Git's own, or if a commit could have redirected its path.
+fn check_location(directory: &Path) -> Outcome {
+    let real = directory.canonicalize().map_err(unreadable(directory))?;
+    if real.iter().any(|name| name.eq_ignore_ascii_case(".git")) {
+        let message = format!("{} has Git's own files", directory.display());
+        return Err(Failure::usage(message).hint("name a directory of the checkout"));
+    }
+
+    // With a final slash, the system would follow the link before it is checked.
+    let absolute = std::path::absolute(directory).map_err(unreadable(directory))?;
+    let absolute: PathBuf = absolute.components().collect();
+    let is_in_checkout = |path: &Path| {
+        path.ancestors()
+            .skip(1)
+            .any(|parent| parent.join(".git").exists())
+    };
+    for path in absolute.ancestors() {
+        if path.is_symlink() && (path == absolute || is_in_checkout(path)) {
+            let message = format!("{} is a symbolic link", path.display());
+            return Err(Failure::usage(message).hint("if you trust it, name its target instead"));
+        }
+    }
+    Ok(())
+}
+
+/// Adds the files in and below a directory, by their keys.
+fn find_files(directory: &Path, prefix: &[u8], files: &mut BTreeMap<Vec<u8>, PathBuf>) -> Outcome {
+    for entry in fs::read_dir(directory).map_err(unreadable(directory))? {
+        let entry = entry.map_err(unreadable(directory))?;
+        let name = entry.file_name().into_encoded_bytes();
+        if name.to_ascii_lowercase().starts_with(b".git") {
+            continue;
+        }
+
+        let path = entry.path();
+        let kind = entry.file_type().map_err(unreadable(&path))?;
+        if kind.is_dir() {
+            find_files(&path, &[prefix, &name, b"/"].concat(), files)?;
+        } else if kind.is_file() {
+            files.insert([prefix, &name].concat(), path);
+        } else {
+            let message = format!("{} is a symbolic link or a special file", path.display());
+            return Err(Failure::usage(message).hint("remove it, or replace it with a copy"));
+        }
+    }
+    Ok(())
+}
+
+fn read_value(path: &Path) -> Result<Vec<u8>, Failure> {
+    let file = File::open(path).map_err(unreadable(path))?;
+    let mut value = Vec::new();
+    // One more byte shows that there is more than allowed.
+    file.take(VALUE_BYTES_MAX as u64 + 1)
+        .read_to_end(&mut value)
+        .map_err(unreadable(path))?;
+
+    if value.len() > VALUE_BYTES_MAX {
+        let path = path.display();
+        let message = format!("{path} is larger than a value may be: {VALUE_BYTES_MAX} bytes");
+        return Err(Failure::new(Exit::Refused, message));
+    }
+    Ok(value)
+}
+
+fn unreadable(path: &Path) -> impl FnOnce(io::Error) -> Failure {
+    move |error| {
+        Failure::new(
+            Exit::Other,
+            format!("cannot read {}: {error}", path.display()),
+        )
+    }
+}

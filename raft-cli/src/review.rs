@@ -1,0 +1,123 @@
+//! Shows a person how a value has changed.
+
+use std::io;
+use std::time::Duration;
+
+use similar::TextDiff;
+
+use crate::output::{Output, SHOWN_BYTES, shortened};
+
+/// How long to search for the shortest diff. After that, the diff is still right, but longer.
+const SEARCH_MAX: Duration = Duration::from_secs(1);
+/// How many lines the start of a diff has.
+const START_LINES: usize = 40;
+/// How many bytes before the first difference an excerpt has.
+const CONTEXT_BYTES: usize = 20;
+
+/// A change of a text with several lines.
+pub(crate) struct TextChange<'a> {
+    /// None if the key is created.
+    old: Option<&'a str>,
+    /// None if the key is deleted.
+    new: Option<&'a str>,
+}
+
+impl<'a> TextChange<'a> {
+    /// None if a value is binary, or if neither value has several lines.
+    pub(crate) fn of(old: Option<&'a [u8]>, new: Option<&'a [u8]>) -> Option<TextChange<'a>> {
+        let as_text = |value: Option<&'a [u8]>| value.map(str::from_utf8).transpose().ok();
+        let change = TextChange {
+            old: as_text(old)?,
+            new: as_text(new)?,
+        };
+
+        let texts = || change.old.iter().chain(&change.new);
+        let is_binary = texts().any(|text| text.contains('\0'));
+        let has_lines = texts().any(|text| text.lines().nth(1).is_some());
+        (has_lines && !is_binary).then_some(change)
+    }
+
+    /// Prints the change as a unified diff. Prints nothing if the texts are equal.
+    pub(crate) fn print(&self, output: &mut Output, key: &[u8]) -> io::Result<()> {
+        self.print_lines(output, key, usize::MAX)
+    }
+
+    /// Like [`print`](Self::print), but only the first lines of a long diff.
+    pub(crate) fn print_start(&self, output: &mut Output, key: &[u8]) -> io::Result<()> {
+        self.print_lines(output, key, START_LINES)
+    }
+
+    fn print_lines(&self, output: &mut Output, key: &[u8], lines_max: usize) -> io::Result<()> {
+        if self.old == self.new {
+            return Ok(());
+        }
+
+        for (mark, text) in [(b"--- ", self.old), (b"+++ ", self.new)] {
+            let name = if text.is_some() { key } else { b"/dev/null" };
+            output.fields(&[&[mark, name].concat()])?;
+        }
+
+        let hunks = self.hunks();
+        let mut lines = hunks.split_inclusive('\n');
+        output.text(lines.by_ref().take(lines_max).collect::<String>())?;
+        match lines.count() {
+            0 => Ok(()),
+            more => output.line(format_args!("… and {more} more lines; --dry-run shows all")),
+        }
+    }
+
+    fn hunks(&self) -> String {
+        TextDiff::configure()
+            .timeout(SEARCH_MAX)
+            .diff_lines(self.old.unwrap_or_default(), self.new.unwrap_or_default())
+            .unified_diff()
+            .to_string()
+    }
+}
+
+/// The part of a long value in which it begins to differ from another value.
+pub(crate) fn excerpt(value: &[u8], other: Option<&[u8]>) -> Vec<u8> {
+    let pairs = value.iter().zip(other.unwrap_or_default());
+    let common = pairs.take_while(|(ours, theirs)| ours == theirs).count();
+    if common < SHOWN_BYTES - CONTEXT_BYTES || other == Some(value) {
+        return shortened(value).into_owned();
+    }
+
+    let (_, rest) = value.split_at(common - CONTEXT_BYTES);
+    // A cut within a character of UTF-8 would show its bytes as numbers.
+    let partial = rest.iter().take(3).take_while(|byte| *byte & 0xc0 == 0x80);
+    let (_, rest) = rest.split_at(partial.count());
+    ["…".as_bytes(), &shortened(rest)].concat()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn diff(old: Option<&str>, new: Option<&str>) -> Option<String> {
+        let change = TextChange::of(old.map(str::as_bytes), new.map(str::as_bytes))?;
+        Some(change.hunks())
+    }
+
+    #[test]
+    fn only_texts_with_several_lines_have_a_unified_diff() {
+        assert_eq!(
+            diff(Some("a\nb\n"), Some("a\nc\n")).unwrap(),
+            "@@ -1,2 +1,2 @@\n a\n-b\n+c\n"
+        );
+        assert!(
+            diff(None, Some("a\nb\n"))
+                .unwrap()
+                .starts_with("@@ -0,0 +1,2 @@\n")
+        );
+        assert_eq!(diff(Some("a\n"), Some("b")), None);
+        assert_eq!(diff(Some("a\nb"), Some("a\n\0")), None);
+    }
+
+    #[test]
+    fn an_excerpt_shows_a_late_difference() {
+        let value = |port: &str| format!("{}:{port}", "€".repeat(100));
+        let excerpt = excerpt(value("80").as_bytes(), Some(value("90").as_bytes()));
+        assert_eq!(String::from_utf8(excerpt).unwrap(), "…€€€€€€:80");
+    }
+}

@@ -1,0 +1,239 @@
+//! A lock that outlives its process. Its name and its lease identify the holder.
+//!
+//! A caller may repeat a call, also while the requests of a killed process are still on their way.
+//! A delayed deletion must not remove a key that a later call has returned as acquired. The rules
+//! are those of the etcd API's lock service, whose module `recipes` has the proof:
+//!
+//! 1. Each call writes the key when it enters the queue. A deletion spares all later writes.
+//! 2. A call that finds the key holding the lock never deletes it.
+//! 3. A call that has waited writes the key again before it returns.
+
+use std::future::pending;
+use std::pin::pin;
+use std::time::Duration;
+
+use bytes::Bytes;
+use raft_kv_api::{Condition, LeaseId, Operation, Token};
+use tokio::time::sleep;
+
+use super::acquire::{created, enter, until};
+use super::contender::{Contender, RETRY_PAUSE};
+use super::{Acquire, LockError};
+use crate::lock_queue::{self, Entered, Entry, Position};
+use crate::write::{WriteError, into_future, write};
+use crate::{Cause, Client, LeaseError};
+
+/// A lock that stays held until it is [released](Client::release_detached), or until its lease
+/// ends. See [`Acquire::detached`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct DetachedLock {
+    /// The holder's key.
+    pub key: Bytes,
+    /// The fencing token: the create revision of the key.
+    pub token: Token,
+}
+
+impl DetachedLock {
+    /// A condition for writes that only the holder of the lock may do.
+    #[must_use]
+    pub fn condition(&self) -> Condition {
+        Condition::create_revision(self.key.clone(), self.token)
+    }
+
+    fn at(position: &Position) -> DetachedLock {
+        DetachedLock {
+            key: position.own().key.clone(),
+            token: position.own().create_revision,
+        }
+    }
+}
+
+/// A request for a lock that outlives its process; `.await` acquires it. See [`Acquire::detached`].
+#[derive(Debug)]
+#[must_use = "call .await to acquire the lock"]
+pub struct AcquireDetached {
+    options: Acquire,
+    lease: LeaseId,
+}
+
+impl AcquireDetached {
+    pub(super) fn new(options: Acquire, lease: LeaseId) -> AcquireDetached {
+        AcquireDetached { options, lease }
+    }
+
+    /// Acquires the lock. Dropping the future does not leave the queue, so use
+    /// [`acquire_unless`](Self::acquire_unless) or [`Acquire::wait`] to stop waiting. Entering and
+    /// leaving the queue may each take the client's timeout in addition.
+    ///
+    /// # Errors
+    /// See [`LockError`]. No error revokes the lease.
+    pub async fn acquire(self) -> Result<DetachedLock, LockError> {
+        self.acquire_unless(pending()).await
+    }
+
+    /// Acquires the lock, unless `given_up` is ready first. In that case, the client leaves the
+    /// queue, and the error is [`LockError::GivenUp`].
+    ///
+    /// # Errors
+    /// Those of [`acquire`](Self::acquire).
+    pub async fn acquire_unless(
+        self,
+        given_up: impl Future<Output = ()>,
+    ) -> Result<DetachedLock, LockError> {
+        self.options.check_limit()?;
+        let deadline = self.options.deadline();
+        let client = &self.options.client;
+        let mut given_up = pin!(given_up);
+
+        let ttl = tokio::select! {
+            renewed = client.keep_alive(self.lease) => renewed?,
+            () = until(deadline) => return Err(LockError::TimedOut),
+            () = &mut given_up => return Err(LockError::GivenUp),
+        };
+        // This is not interrupted, because only its reply tells which write to take back.
+        let position = match self.enter().await? {
+            // An earlier call has acquired the lock (rule 2).
+            Entered::Found { position, .. } if position.has_turn() => {
+                return Ok(DetachedLock::at(&position));
+            }
+            Entered::Found { position, .. } => position,
+            entered => created(entered)?,
+        };
+
+        let client = client.lasting();
+        let leave = lock_queue::delete_unless_rewritten(position.own());
+        let has_waited = !position.has_turn();
+        let wait_for_lock = async {
+            let held = self.wait_for_turn(&client, position).await?;
+            // The new holder gets the whole time to live.
+            if has_waited {
+                client.keep_alive(self.lease).await?;
+            }
+            Ok(held)
+        };
+        let reached = tokio::select! {
+            biased;
+            () = given_up => Err(LockError::GivenUp),
+            reached = wait_for_lock => reached,
+            error = renew(&client, self.lease, ttl) => Err(error),
+            () = until(deadline) => Err(LockError::TimedOut),
+        };
+        let acquired = match reached {
+            Ok(held) if has_waited => self.rewrite(&client, held).await,
+            reached => reached,
+        };
+        let Err(error) = acquired else {
+            return acquired;
+        };
+
+        // The key may outlive this process by hours, so the caller must learn if it stays.
+        match (write(&client, leave).await, error) {
+            (Err(WriteError::NotApplied(failure) | WriteError::Unknown(failure)), _)
+            | (Err(_), LockError::Unavailable(failure)) => Err(LockError::Unknown(failure)),
+            (Err(WriteError::Refused(refusal)), _) => Err(LockError::Refused(refusal)),
+            (Ok(_) | Err(WriteError::ConditionFailed { .. }), error) => Err(error),
+        }
+    }
+
+    /// Puts the key into the queue, or rewrites it there (rule 1).
+    async fn enter(&self) -> Result<Entered, LockError> {
+        let options = &self.options;
+        let key = lock_queue::key(&options.name, options.limit, self.lease);
+        let entry = Entry {
+            only_if_free: false,
+            ..options.entry(key, self.lease)
+        };
+
+        let entered = enter(&options.client, &entry, entry.rewriting_transaction()).await;
+        entered.map_err(write_failed)
+    }
+
+    async fn wait_for_turn(
+        &self,
+        client: &Client,
+        position: Position,
+    ) -> Result<DetachedLock, LockError> {
+        let mut contender = Contender::new(client.clone(), position);
+        loop {
+            let position = contender.position();
+            if position.is_gone() {
+                return Err(LockError::Lost);
+            }
+            if position.has_turn() {
+                return Ok(DetachedLock::at(position));
+            }
+
+            self.options.check_may_wait(position).await?;
+            contender.advance().await?;
+        }
+    }
+
+    /// Protects the key of a new holder from delayed deletions (rule 3).
+    async fn rewrite(
+        &self,
+        client: &Client,
+        held: DetachedLock,
+    ) -> Result<DetachedLock, LockError> {
+        let rewrite = lock_queue::rewrite(&held.key, self.lease);
+        write(client, Operation::Put(rewrite, vec![held.condition()])).await?;
+        Ok(held)
+    }
+}
+
+into_future!(AcquireDetached::acquire -> DetachedLock, LockError);
+
+/// Unlike with other locks, the caller has to clean up after a write with an unknown outcome.
+fn write_failed(error: WriteError) -> LockError {
+    match error {
+        WriteError::Unknown(failure) => LockError::Unknown(failure),
+        error => error.into(),
+    }
+}
+
+/// Renews a lease three times per time to live, until that fails for another reason than a timeout.
+async fn renew(client: &Client, lease: LeaseId, ttl: Duration) -> LockError {
+    let mut pause = ttl / 3;
+    loop {
+        sleep(pause).await;
+        pause = match client.keep_alive(lease).await {
+            Ok(ttl) => ttl / 3,
+            Err(LeaseError::Unavailable(failure)) if failure.cause == Cause::Deadline => {
+                RETRY_PAUSE.min(ttl / 10)
+            }
+            Err(error) => return error.into(),
+        };
+    }
+}
+
+impl Client {
+    /// Releases the [detached](Acquire::detached) lock `name` of a lease, or gives up its position
+    /// in the queue, whatever its limit is. Returns whether there was such a key. The lease lives
+    /// on, and repeating the call does no harm.
+    ///
+    /// # Errors
+    /// [`LockError::Refused`], [`LockError::Unavailable`] or [`LockError::Unknown`].
+    pub async fn release_detached(
+        &self,
+        name: impl Into<Bytes>,
+        lease: LeaseId,
+    ) -> Result<bool, LockError> {
+        let name = name.into();
+        let is_own =
+            |key: &Bytes| *key == lock_queue::key(&name, lock_queue::limit(&name, key), lease);
+
+        loop {
+            let queue = self.range(lock_queue::keys(&name)).keys_only().await?;
+            let Some(own) = queue.kvs.iter().find(|kv| is_own(&kv.key)) else {
+                return Ok(false);
+            };
+
+            match write(self, lock_queue::delete_unless_rewritten(own)).await {
+                Ok(_) => return Ok(true),
+                // Another call has written the key since the read.
+                Err(WriteError::ConditionFailed { .. }) => {}
+                Err(error) => return Err(write_failed(error)),
+            }
+        }
+    }
+}
