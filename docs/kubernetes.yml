@@ -1,11 +1,44 @@
 # Three nodes in Kubernetes 1.28 or newer. docs/operations/containers.md explains this file.
 # It is generated from the Helm chart in packaging/helm by xtask/src/pods/manifest.sh.
 ---
+apiVersion: policy/v1
+kind: PodDisruptionBudget
+metadata:
+  name: raft-kv
+  labels:
+    app.kubernetes.io/name: "raft-kv"
+    app.kubernetes.io/instance: "raft-kv"
+    app.kubernetes.io/version: "0.2.0"
+spec:
+  maxUnavailable: 1
+  selector:
+    matchLabels:
+      app: raft-kv
+---
+# These settings are not in the pod template, so that scaling restarts no pod.
+apiVersion: v1
+kind: ConfigMap
+metadata:
+  name: raft-kv-members
+  labels:
+    app.kubernetes.io/name: "raft-kv"
+    app.kubernetes.io/instance: "raft-kv"
+    app.kubernetes.io/version: "0.2.0"
+data:
+  RAFT_KV_CLUSTER: 1=raft-kv-1.raft-kv:7101,2=raft-kv-2.raft-kv:7101,3=raft-kv-3.raft-kv:7101
+  # While this is "false", nodes that all have empty volumes bootstrap a new cluster.
+  RAFT_KV_JOIN: "false"
+---
 # Gives each pod its name.
 apiVersion: v1
 kind: Service
 metadata:
   name: raft-kv
+  labels:
+    app.kubernetes.io/name: "raft-kv"
+    app.kubernetes.io/instance: "raft-kv"
+    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/component: headless
 spec:
   clusterIP: None
   ipFamilyPolicy: PreferDualStack
@@ -22,6 +55,11 @@ apiVersion: v1
 kind: Service
 metadata:
   name: raft-kv-client
+  labels:
+    app.kubernetes.io/name: "raft-kv"
+    app.kubernetes.io/instance: "raft-kv"
+    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/component: client
 spec:
   type: ClusterIP
   selector:
@@ -30,40 +68,14 @@ spec:
     - name: raft-kv
       port: 7101
 ---
-apiVersion: policy/v1
-kind: PodDisruptionBudget
-metadata:
-  name: raft-kv
-spec:
-  maxUnavailable: 1
-  selector:
-    matchLabels:
-      app: raft-kv
----
-# These settings are not in the pod template, so that scaling restarts no pod.
-apiVersion: v1
-kind: ConfigMap
-metadata:
-  name: raft-kv-members
-data:
-  RAFT_KV_CLUSTER: 1=raft-kv-1.raft-kv:7101,2=raft-kv-2.raft-kv:7101,3=raft-kv-3.raft-kv:7101
-  RAFT_KV_JOIN: "true"
----
-# While this ConfigMap exists, nodes with empty volumes may form a new cluster. Helm deletes it when
-# the cluster has formed. Without Helm, delete it yourself, also from your copy of this file.
-apiVersion: v1
-kind: ConfigMap
-metadata:
-  name: raft-kv-bootstrap
-  annotations:
-    helm.sh/hook: pre-install
-data:
-  RAFT_KV_JOIN: "false"
----
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
   name: raft-kv
+  labels:
+    app.kubernetes.io/name: "raft-kv"
+    app.kubernetes.io/instance: "raft-kv"
+    app.kubernetes.io/version: "0.2.0"
 spec:
   serviceName: raft-kv
   replicas: 3
@@ -74,6 +86,10 @@ spec:
   podManagementPolicy: Parallel
   # A rollout must be slower than DNS caches, or members and clients know no current address.
   minReadySeconds: 35
+  updateStrategy:
+    type: RollingUpdate
+    rollingUpdate:
+      partition: 0
   selector:
     matchLabels:
       app: raft-kv
@@ -81,14 +97,18 @@ spec:
     metadata:
       labels:
         app: raft-kv
+        app.kubernetes.io/component: node
+        app.kubernetes.io/instance: raft-kv
+        app.kubernetes.io/name: raft-kv
+        app.kubernetes.io/version: 0.2.0
     spec:
       automountServiceAccountToken: false
       # The variables for a Service named raft-kv would look like options of the node.
       enableServiceLinks: false
       securityContext:
+        fsGroup: 65532
         runAsNonRoot: true
         runAsUser: 65532
-        fsGroup: 65532
         seccompProfile:
           type: RuntimeDefault
       affinity:
@@ -104,11 +124,13 @@ spec:
       containers:
         - name: raft-kv
           image: raft-kv:0.2.0
+          imagePullPolicy: IfNotPresent
           securityContext:
-            readOnlyRootFilesystem: true
             allowPrivilegeEscalation: false
             capabilities:
-              drop: [ALL]
+              drop:
+              - ALL
+            readOnlyRootFilesystem: true
           # `[::]` means all addresses of IPv4 and IPv6, and also works on hosts without IPv6.
           args:
             - serve
@@ -123,6 +145,7 @@ spec:
               port: 7101
               scheme: HTTPS
             periodSeconds: 2
+            timeoutSeconds: 10
             failureThreshold: 1800
           livenessProbe:
             httpGet:
@@ -130,6 +153,7 @@ spec:
               port: 7101
               scheme: HTTPS
             periodSeconds: 10
+            timeoutSeconds: 10
             failureThreshold: 6
           readinessProbe:
             httpGet:
@@ -143,13 +167,17 @@ spec:
               valueFrom:
                 fieldRef:
                   fieldPath: metadata.labels['apps.kubernetes.io/pod-index']
-          # The second ConfigMap overrides the first.
+            # The cache for values gets 100 KiB for each MiB of the memory limit.
+            - name: MEMORY_LIMIT_MIB
+              valueFrom:
+                resourceFieldRef:
+                  resource: limits.memory
+                  divisor: 1Mi
+            - name: RAFT_KV_VALUE_MEMORY
+              value: $(MEMORY_LIMIT_MIB)00KiB
           envFrom:
             - configMapRef:
                 name: raft-kv-members
-            - configMapRef:
-                name: raft-kv-bootstrap
-                optional: true
           ports:
             - name: raft-kv
               containerPort: 7101

@@ -3,14 +3,25 @@
 # The number of voters: at least 3, and best an odd number. Change it with `helm upgrade`.
 replicas: 3
 
+# Whether nodes that all have empty volumes form a new cluster. Leave it unset with `helm install`,
+# whose hooks allow that only until the cluster has formed. With `helm template`, and with tools such
+# as Argo CD that use it, set true at first, and false when the pods are ready.
+bootstrap: null
+
+# The objects are named RELEASE-raft-kv, or RELEASE if that contains "raft-kv" or was installed with
+# the chart of 0.2.0. The comments below call this NAME. It cannot change after the installation.
+nameOverride: ""
+fullnameOverride: ""
+
 image:
   repository: raft-kv
+  pullPolicy: IfNotPresent
   # By default, the appVersion of the chart.
   tag: ""
 imagePullSecrets: []
 
 tls:
-  # A secret with ca.crt, tls.crt and tls.key for all nodes. By default RELEASE-tls.
+  # A secret with ca.crt, tls.crt and tls.key for all nodes. By default NAME-tls.
   secretName: ""
   # Set this to let cert-manager fill that secret, for example {kind: Issuer, name: raft-kv-ca}. The
   # issuer must be a CA that no other raft-kv cluster uses.
@@ -23,8 +34,7 @@ extraArgs: []
 # time. With "", you have to run `raft-cli member add`.
 readmitAfter: 30s
 
-# Whether `helm upgrade` first waits until all members are healthy. A rollout while one is down may
-# cost the quorum.
+# Whether `helm upgrade` holds back a rollout that would cost the quorum, because a pod is down.
 requireHealthy: true
 
 # Start the pods without their nodes, so that you can recover or restore their volumes.
@@ -35,8 +45,9 @@ storage:
   # By default, the default storage class of the cluster.
   className: ""
 
-# Enough for a million keys; see docs/operations/capacity.md. A node does not adapt to its memory
-# limit. There is no CPU limit, because a throttled leader delays all clients.
+# Enough for a million keys; see docs/operations/capacity.md. The cache for values gets a tenth of
+# the memory limit, unless extraArgs has --value-memory. There is no CPU limit, because a throttled
+# leader delays all clients.
 resources:
   requests:
     cpu: 500m
@@ -58,7 +69,24 @@ antiAffinity:
   topologyKey: kubernetes.io/hostname
 nodeSelector: {}
 tolerations: []
+priorityClassName: ""
 podAnnotations: {}
+# For all pods, also of hooks and backups. The label `app` is reserved.
+podLabels: {}
+
+# Any user works, but it needs an fsGroup to read its key. OpenShift assigns both, so set them to null
+# there.
+podSecurityContext:
+  runAsNonRoot: true
+  runAsUser: 65532
+  fsGroup: 65532
+  seccompProfile:
+    type: RuntimeDefault
+securityContext:
+  readOnlyRootFilesystem: true
+  allowPrivilegeEscalation: false
+  capabilities:
+    drop: [ALL]
 
 # The pause between the pods of a rollout. It must be longer than DNS caches a name. Otherwise, all
 # pods may get new addresses while members and clients still see the old ones.
@@ -70,7 +98,7 @@ minReadySeconds: 35
 # from member addresses" in docs/operations/containers.md.
 qualifiedNames: null
 
-# The Service RELEASE-client, which balances connections over the ready nodes.
+# The Service NAME-client, which balances connections over the ready nodes.
 service:
   type: ClusterIP
   annotations: {}

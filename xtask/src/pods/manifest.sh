@@ -7,7 +7,6 @@ cd "$(dirname "$0")/../../.."
 
 echo "# Three nodes in Kubernetes 1.28 or newer. docs/operations/containers.md explains this file."
 echo "# It is generated from the Helm chart in packaging/helm by xtask/src/pods/manifest.sh."
-# The file has no hooks, because only Helm can run them.
-helm template raft-kv packaging/helm/raft-kv --kube-version 1.34.0 \
-  --show-only=templates/{services,disruption-budget,members,bootstrap,statefulset}.yaml |
-  grep -v -e '^# Source:' -e '^$'
+# Helm does not manage these objects, so they do not get its labels.
+helm template raft-kv packaging/helm/raft-kv --kube-version 1.34.0 --set bootstrap=true |
+  grep -v -e '^# Source:' -e '^$' -e helm.sh/chart: -e app.kubernetes.io/managed-by:

@@ -15,7 +15,14 @@ use crate::long::baseline;
 use crate::package;
 
 /// The groups of scenarios in `scenarios.sh`. Each installs its own release.
-const SUITES: [&str; 3] = ["lifecycle", "copy", "upgrade"];
+const SUITES: [&str; 6] = [
+    "lifecycle",
+    "copy",
+    "upgrade",
+    "rendered",
+    "repair",
+    "names",
+];
 
 /// Install the Helm chart on real pods, and upgrade, scale, copy, break and recover it under writes
 ///

@@ -3,7 +3,7 @@
 #
 #   KUBECONFIG=FILE IMAGE=NAME:TAG PROGRAMS=DIRECTORY scenarios.sh SUITE...
 #
-# The suites are `lifecycle`, `copy` and `upgrade`. The last one needs OLD_CHART and OLD_IMAGE, of the
+# Each function test_SUITE is a suite. `upgrade` and `names` need OLD_CHART and OLD_IMAGE, of the
 # previous release. Namespaces are copied only if kubernetes.sh has set VOLUMES.
 #
 # Each suite uses new namespaces, and deletes them at its end. One has the cluster, and another one a
@@ -130,9 +130,7 @@ values() {
   echo "image.repository=${1%:*},image.tag=${1##*:},resources.requests.cpu=50m,resources.requests.memory=64Mi"
 }
 
-# Installs the chart $1 with the image $2.
-install() {
-  echo "── install $2"
+create_namespaces() {
   kubectl create namespace $SERVERS > /dev/null
   kubectl create namespace $CLIENTS > /dev/null
   ln -s "$root/packaging" packaging
@@ -140,8 +138,6 @@ install() {
   # The guide is for the namespace `default`.
   eval "$(grep -e '^raft-cli certs ' -e '^kubectl create secret ' "$GUIDE" |
     sed "s/[.]default[.]/.$SERVERS./g")" > /dev/null
-  helm install raft-kv "$1" --wait --timeout 10m --set "$(values "$2")" > /dev/null
-  ! kubectl get configmap raft-kv-bootstrap &> /dev/null || fail "empty nodes can still bootstrap"
 
   kubectl --namespace $CLIENTS create secret generic admin --from-file=certs/admin > /dev/null
   kubectl --namespace $CLIENTS create -f - > /dev/null << END
@@ -152,8 +148,20 @@ install() {
   containers: [{name: client, image: "$IMAGE", command: [raft-cli, shell], stdin: true,
    resources: {requests: {cpu: 50m}}, volumeMounts: [{name: tls, mountPath: /tls}]}]}}
 END
-  await has_voters 3
   : > acknowledged
+}
+
+check_bootstrap_is_over() {
+  ! kubectl get configmap raft-kv-bootstrap &> /dev/null || fail "empty nodes can still bootstrap"
+}
+
+# Installs the chart $1 with the image $2.
+install() {
+  echo "── install $2"
+  create_namespaces
+  helm install raft-kv "$1" --wait --timeout 10m --set "$(values "$2")" > /dev/null
+  check_bootstrap_is_over
+  await has_voters 3
 }
 
 delete_pod_of_leader() {
@@ -170,10 +178,14 @@ delete_volumes() {
   kubectl delete pod "${@/#/raft-kv-}" > /dev/null
 }
 
-roll_out() {
-  upgrade --set-string "podAnnotations.rollout=$RANDOM"
+finish_rollout() {
   kubectl rollout status statefulset raft-kv --timeout 10m > /dev/null
   await has_voters 3
+}
+
+roll_out() {
+  upgrade --set-string "podAnnotations.rollout=$RANDOM"
+  finish_rollout
 }
 
 # The rollout begins with pod 3, so it has to wait until node 1 is readmitted.
@@ -373,8 +385,7 @@ upgrade_from_old_chart() {
   roll_back
 
   upgrade_without_reusing_values
-  kubectl rollout status statefulset raft-kv --timeout 10m > /dev/null
-  await has_voters 3
+  finish_rollout
   check_domain raft-kv.$SERVERS.svc
 }
 
@@ -387,6 +398,101 @@ migrate_addresses() {
   upgrade_without_reusing_values
   delete_pod_of_leader
   check_domain raft-kv
+}
+
+# Applies the chart as a pipeline without Helm releases does, with these arguments.
+render_and_apply() {
+  helm template raft-kv packaging/helm/raft-kv --set "$(values "$IMAGE")" "$@" |
+    kubectl apply -f - > /dev/null
+}
+
+# The value `bootstrap` is still true. Node 1 keeps the empty nodes from forming a second cluster.
+lose_volumes_with_bootstrap_enabled() {
+  echo "── lose two of three volumes, with bootstrap=true"
+  delete_volumes 2 3
+  await logs 'disaster recovery.*raft-kv recover'
+  check_no_write_is_accepted
+}
+
+count_updated_pods() {
+  local revision
+  revision=$(kubectl get statefulset raft-kv -o jsonpath='{.status.updateRevision}')
+  kubectl get pods --selector "controller-revision-hash=$revision" -o name | wc -l
+}
+
+is_broken() {
+  kubectl get pod "$1" | grep -E 'Err|BackOff'
+}
+
+# The first attempt has a mistyped image, and the second one an option that the nodes reject.
+correct_failed_install() {
+  echo "── correct a failed installation"
+  local attempt=(helm upgrade --install raft-kv packaging/helm/raft-kv --set "$(values "$IMAGE")")
+  for mistake in image.repository=localhost/typo 'extraArgs={--typo}'; do
+    ! "${attempt[@]}" --set "$mistake" --timeout 30s &> /dev/null || fail "$mistake has succeeded"
+  done
+
+  "${attempt[@]}" --wait --timeout 10m > /dev/null
+  check_bootstrap_is_over
+  await has_voters 3
+}
+
+break_rollout() {
+  upgrade --set 'extraArgs={--typo}'
+  await is_broken raft-kv-3
+}
+
+# Pod 3 is broken, and the next rollout begins with it.
+correct_broken_rollout() {
+  break_rollout
+  upgrade --set-json 'extraArgs=[]'
+  finish_rollout
+}
+
+# Pod 1 is broken, and a rollout would restart pod 3 first.
+correct_broken_pod() {
+  kubectl set image pod/raft-kv-1 raft-kv=docker.io/library/typo:1 > /dev/null
+  await is_broken raft-kv-1
+
+  upgrade --set-string "podAnnotations.rollout=$RANDOM"
+  # A rollout would have begun by now.
+  sleep 10
+  [ "$(count_updated_pods)" = 0 ] || fail "the upgrade has restarted a pod"
+
+  kubectl delete pod raft-kv-1 > /dev/null
+  await has_voters 3
+  [ "$(count_updated_pods)" = 1 ] || fail "pod 1 lacks the new settings"
+  upgrade
+  finish_rollout
+}
+
+correct_cluster_without_quorum() {
+  echo "── correct the settings of a cluster without a quorum"
+  break_rollout
+  kubectl delete pod raft-kv-{1,2} > /dev/null
+
+  upgrade --set-json 'extraArgs=[]'
+  kubectl delete pod --selector app=raft-kv > /dev/null
+  await has_voters 3
+  check_nothing_is_lost
+}
+
+# Prints what an upgrade must keep.
+identity() {
+  kubectl get statefulsets,services,poddisruptionbudgets,pvc --no-headers \
+    -o custom-columns=NAME:.metadata.name,UID:.metadata.uid,SELECTOR:.spec.selector
+}
+
+shop_client() {
+  kubectl exec shop-1 -- raft-cli --tls-dir /tls --endpoints shop-client:7101 --timeout 1m "$@"
+}
+
+# Runs the Helm command $1 for the release `shop`, with the remaining arguments.
+check_shop_survives() {
+  echo "── helm $*"
+  helm "$1" shop packaging/helm/raft-kv "${@:2}" > /dev/null
+  kubectl rollout status statefulset shop --timeout 10m > /dev/null
+  await shop_client get kept
 }
 
 can_copy_volumes() {
@@ -438,6 +544,47 @@ test_upgrade() {
     copy_namespace
     under_writes start_copy
   fi
+}
+
+test_rendered() {
+  echo "── helm template | kubectl apply"
+  create_namespaces
+  render_and_apply --set bootstrap=true
+  await has_voters 3
+  lose_volumes_with_bootstrap_enabled
+
+  render_and_apply --set bootstrap=false
+  lose_all_volumes
+
+  echo "── helm template --no-hooks | kubectl apply"
+  render_and_apply --set bootstrap=true --no-hooks
+  kubectl delete pod --selector app=raft-kv > /dev/null
+  await has_voters 3
+}
+
+test_repair() {
+  create_namespaces
+  correct_failed_install
+  under_writes correct_broken_rollout
+  under_writes correct_broken_pod
+  correct_cluster_without_quorum
+  lose_all_volumes
+}
+
+# A new release named `shop` would get the name shop-raft-kv, but that of the old chart keeps `shop`.
+test_names() {
+  create_namespaces
+  local common=tls.secretName=raft-kv-tls
+  helm install shop "$OLD_CHART" --wait --timeout 10m --set "$common,$(values "$OLD_IMAGE")" > /dev/null
+  await shop_client put kept x
+  identity > before
+
+  check_shop_survives upgrade --reuse-values --set podSecurityContext.runAsUser=1000680000
+  check_shop_survives upgrade --set "$common,$(values "$IMAGE")"
+  identity | diff before - || fail "the upgrade has changed names, selectors or volumes"
+
+  helm uninstall shop --cascade foreground --wait > /dev/null
+  check_shop_survives install --timeout 10m --set "$common,qualifiedNames=true,$(values "$IMAGE")"
 }
 
 directory=$(mktemp -d)

@@ -1,3 +1,58 @@
+{{- define "raft-kv.name" -}}
+{{ .Values.nameOverride | default .Chart.Name | trunc 63 | trimSuffix "-" }}
+{{- end }}
+
+{{/*
+The name of the StatefulSet, which may have 52 characters, and the prefix of all other names. The
+chart of 0.2.0 used the bare release name. Its releases keep that name, and so do their volumes.
+*/}}
+{{- define "raft-kv.fullname" -}}
+{{- $name := .Values.fullnameOverride | default .Release.Name }}
+{{- $chart := include "raft-kv.name" . }}
+{{- if not (or .Values.fullnameOverride (contains $chart $name) (include "raft-kv.hasBareName" .)) }}
+{{- $name = printf "%s-%s" $name $chart }}
+{{- end }}
+{{- trunc 52 $name | trimSuffix "-" }}
+{{- end }}
+
+{{/*
+Not empty if a cluster with the bare release name exists, or has left its volumes. The volumes of a
+parent chart may have such names too, but their numbers start at 0.
+*/}}
+{{- define "raft-kv.hasBareName" -}}
+{{- $name := .Release.Name }}
+{{- $members := lookup "v1" "ConfigMap" .Release.Namespace (printf "%s-members" $name) }}
+{{- if dig "data" "RAFT_KV_CLUSTER" "" $members }}
+true
+{{- else if not (lookup "v1" "PersistentVolumeClaim" .Release.Namespace (printf "data-%s-0" $name)) }}
+{{- $claim := lookup "v1" "PersistentVolumeClaim" .Release.Namespace (printf "data-%s-1" $name) }}
+{{- if eq (dig "metadata" "labels" "app" "" $claim) $name }}true{{ end }}
+{{- end }}
+{{- end }}
+
+{{/* Selectors cannot change, so they use the label `app` of 0.2.0 instead. Only nodes have it. */}}
+{{- define "raft-kv.labels" -}}
+helm.sh/chart: {{ printf "%s-%s" .Chart.Name .Chart.Version | replace "+" "_" | trunc 63 | trimSuffix "-" }}
+app.kubernetes.io/name: {{ include "raft-kv.name" . | quote }}
+app.kubernetes.io/instance: {{ quote .Release.Name }}
+app.kubernetes.io/version: {{ quote .Chart.AppVersion }}
+app.kubernetes.io/managed-by: {{ .Release.Service }}
+{{- end }}
+
+{{/* The labels of a pod, for a list of the root context and the component. */}}
+{{- define "raft-kv.podLabels" -}}
+{{- $root := first . }}
+{{- $labels := include "raft-kv.labels" $root | fromYaml }}
+{{- $custom := omit ($root.Values.podLabels | default dict) "app" }}
+{{- merge $labels (dict "app.kubernetes.io/component" (last .)) $custom | toYaml }}
+{{- end }}
+
+{{/* The voters before this upgrade. Empty in an installation, and in `helm template`. */}}
+{{- define "raft-kv.currentVoters" -}}
+{{- $name := printf "%s-members" (include "raft-kv.fullname" .) }}
+{{- lookup "v1" "ConfigMap" .Release.Namespace $name | dig "data" "RAFT_KV_CLUSTER" "" }}
+{{- end }}
+
 {{/*
 The domain of the pods, which is that of the headless Service. Without `qualifiedNames`, an existing
 release keeps its domain, because the membership on its volumes contains it.
@@ -5,21 +60,17 @@ release keeps its domain, because the membership on its volumes contains it.
 {{- define "raft-kv.domain" -}}
 {{- $qualified := .Values.qualifiedNames }}
 {{- if kindIs "invalid" $qualified }}
-{{- $members := lookup "v1" "ConfigMap" .Release.Namespace (printf "%s-members" .Release.Name) }}
-{{- $qualified = dig "data" "RAFT_KV_CLUSTER" "" $members | contains ".svc:" }}
+{{- $qualified = include "raft-kv.currentVoters" . | contains ".svc:" }}
 {{- end }}
-{{- .Release.Name }}{{ if $qualified }}.{{ .Release.Namespace }}.svc{{ end }}
+{{- include "raft-kv.fullname" . }}{{ if $qualified }}.{{ .Release.Namespace }}.svc{{ end }}
 {{- end }}
 
 {{/* All voters, as ID=HOST:PORT,... */}}
 {{- define "raft-kv.voters" -}}
-{{- $replicas := int .Values.replicas }}
-{{- if lt $replicas 3 }}
-{{- fail "replicas must be at least 3, or the cluster survives no failure" }}
-{{- end }}
+{{- $name := include "raft-kv.fullname" . }}
 {{- $domain := include "raft-kv.domain" . }}
-{{- range $id := untilStep 1 (add1 $replicas | int) 1 }}
-{{- if gt $id 1 }},{{ end }}{{ $id }}={{ $.Release.Name }}-{{ $id }}.{{ $domain }}:7101
+{{- range $id := untilStep 1 (add1 .Values.replicas | int) 1 }}
+{{- if gt $id 1 }},{{ end }}{{ $id }}={{ $name }}-{{ $id }}.{{ $domain }}:7101
 {{- end }}
 {{- end }}
 
@@ -33,7 +84,21 @@ release keeps its domain, because the membership on its volumes contains it.
 {{- end }}
 
 {{- define "raft-kv.tlsSecretName" -}}
-{{ .Values.tls.secretName | default (printf "%s-tls" .Release.Name) }}
+{{ .Values.tls.secretName | default (printf "%s-tls" (include "raft-kv.fullname" .)) }}
+{{- end }}
+
+{{/*
+A security context, for a list of the root context, the name of the value, and its default.
+`--reuse-values` hides the defaults that are newer than the release, such as `nameOverride`.
+*/}}
+{{- define "raft-kv.securityContext" -}}
+{{- $values := (first .).Values }}
+{{- $context := index $values (index . 1) | default dict }}
+{{- if not (hasKey $values "nameOverride") }}
+{{- $context = mergeOverwrite (last . | fromYaml) $context }}
+{{- end -}}
+securityContext:
+  {{- toYaml $context | nindent 2 }}
 {{- end }}
 
 {{/* The fields that all pods have. */}}
@@ -41,13 +106,9 @@ release keeps its domain, because the membership on its volumes contains it.
 automountServiceAccountToken: false
 # The variables for a Service named raft-kv would look like options of the node.
 enableServiceLinks: false
-securityContext:
-  runAsNonRoot: true
-  runAsUser: 65532
-  fsGroup: 65532
-  seccompProfile:
-    type: RuntimeDefault
-{{- range $field := list "imagePullSecrets" "nodeSelector" "tolerations" }}
+{{- $default := "{runAsNonRoot: true, runAsUser: 65532, fsGroup: 65532, seccompProfile: {type: RuntimeDefault}}" }}
+{{ include "raft-kv.securityContext" (list . "podSecurityContext" $default) }}
+{{- range $field := list "imagePullSecrets" "nodeSelector" "tolerations" "priorityClassName" }}
 {{- with index $.Values $field }}
 {{ $field }}: {{ toJson . }}
 {{- end }}
@@ -57,11 +118,11 @@ securityContext:
 {{/* The fields that all containers have. */}}
 {{- define "raft-kv.container" -}}
 image: {{ include "raft-kv.image" . }}
-securityContext:
-  readOnlyRootFilesystem: true
-  allowPrivilegeEscalation: false
-  capabilities:
-    drop: [ALL]
+{{- with .Values.image.pullPolicy }}
+imagePullPolicy: {{ . }}
+{{- end }}
+{{- $default := "{readOnlyRootFilesystem: true, allowPrivilegeEscalation: false, capabilities: {drop: [ALL]}}" }}
+{{ include "raft-kv.securityContext" (list . "securityContext" $default) }}
 {{- end }}
 
 {{/* The volume `tls`, for the name of a secret. */}}
@@ -80,7 +141,12 @@ must end within five minutes, which is how long Helm waits by default.
 {{- define "raft-kv.hook" -}}
 {{- $root := first . -}}
 backoffLimit: 0
+# A pod that cannot start must not change the voters long after Helm has given up.
+activeDeadlineSeconds: 600
 template:
+  metadata:
+    labels:
+      {{- include "raft-kv.podLabels" (list $root "hook") | nindent 6 }}
   spec:
     restartPolicy: Never
     {{- include "raft-kv.pod" $root | nindent 4 }}

@@ -1,8 +1,12 @@
+{{- $name := include "raft-kv.fullname" . -}}
 {{- if .Values.backup.claimName -}}
 apiVersion: batch/v1
 kind: CronJob
 metadata:
-  name: {{ .Release.Name }}-backup
+  # Kubernetes allows 52 characters here.
+  name: {{ trunc 45 $name | trimSuffix "-" }}-backup
+  labels:
+    {{- include "raft-kv.labels" . | nindent 4 }}
 spec:
   schedule: {{ quote .Values.backup.schedule }}
   concurrencyPolicy: Forbid
@@ -12,6 +16,9 @@ spec:
       # Otherwise, a pod that cannot start would prevent all later backups.
       activeDeadlineSeconds: 21600
       template:
+        metadata:
+          labels:
+            {{- include "raft-kv.podLabels" (list . "backup") | nindent 12 }}
         spec:
           restartPolicy: Never
           {{- include "raft-kv.pod" . | nindent 10 }}
@@ -21,7 +28,7 @@ spec:
               command:
                 - raft-cli
                 - --tls-dir=/tls
-                - --endpoints={{ .Release.Name }}-client:7101
+                - --endpoints={{ $name }}-client:7101
                 - --timeout=1m
                 - snapshot
                 - save

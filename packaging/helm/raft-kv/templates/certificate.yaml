@@ -1,8 +1,11 @@
+{{- $name := include "raft-kv.fullname" . -}}
 {{- with .Values.tls.issuerRef -}}
 apiVersion: cert-manager.io/v1
 kind: Certificate
 metadata:
-  name: {{ $.Release.Name }}
+  name: {{ $name }}
+  labels:
+    {{- include "raft-kv.labels" $ | nindent 4 }}
 spec:
   secretName: {{ include "raft-kv.tlsSecretName" $ }}
   issuerRef: {{ toJson . }}
@@ -16,9 +19,9 @@ spec:
     - "*.node.raft-kv.internal"
     - node.raft-kv.internal
     # Clients of etcd and browsers check these names.
-    - "*.{{ $.Release.Name }}"
-    - "*.{{ $.Release.Name }}.{{ $.Release.Namespace }}.svc"
-    - {{ $.Release.Name }}-client
-    - {{ $.Release.Name }}-client.{{ $.Release.Namespace }}.svc
+    - "*.{{ $name }}"
+    - "*.{{ $name }}.{{ $.Release.Namespace }}.svc"
+    - {{ $name }}-client
+    - {{ $name }}-client.{{ $.Release.Namespace }}.svc
     - localhost
 {{- end }}

@@ -1,9 +1,12 @@
+{{- $name := include "raft-kv.fullname" . -}}
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:
-  name: {{ .Release.Name }}
+  name: {{ $name }}
+  labels:
+    {{- include "raft-kv.labels" . | nindent 4 }}
 spec:
   maxUnavailable: 1
   selector:
     matchLabels:
-      app: {{ .Release.Name }}
+      app: {{ $name }}

@@ -1,15 +1,19 @@
+{{- $name := include "raft-kv.fullname" . -}}
 # Gives each pod its name.
 apiVersion: v1
 kind: Service
 metadata:
-  name: {{ .Release.Name }}
+  name: {{ $name }}
+  labels:
+    {{- include "raft-kv.labels" . | nindent 4 }}
+    app.kubernetes.io/component: headless
 spec:
   clusterIP: None
   ipFamilyPolicy: PreferDualStack
   # The nodes must find each other before any of them is ready.
   publishNotReadyAddresses: true
   selector:
-    app: {{ .Release.Name }}
+    app: {{ $name }}
   ports:
     - name: raft-kv
       port: 7101
@@ -18,14 +22,17 @@ spec:
 apiVersion: v1
 kind: Service
 metadata:
-  name: {{ .Release.Name }}-client
+  name: {{ $name }}-client
+  labels:
+    {{- include "raft-kv.labels" . | nindent 4 }}
+    app.kubernetes.io/component: client
   {{- with .Values.service.annotations }}
   annotations: {{ toJson . }}
   {{- end }}
 spec:
   type: {{ .Values.service.type }}
   selector:
-    app: {{ .Release.Name }}
+    app: {{ $name }}
   ports:
     - name: raft-kv
       port: 7101

@@ -1,9 +1,12 @@
+{{- $name := include "raft-kv.fullname" . -}}
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
-  name: {{ .Release.Name }}
+  name: {{ $name }}
+  labels:
+    {{- include "raft-kv.labels" . | nindent 4 }}
 spec:
-  serviceName: {{ .Release.Name }}
+  serviceName: {{ $name }}
   replicas: {{ .Values.replicas }}
   # Node ids start at 1, and each pod's number is the id of its node.
   ordinals:
@@ -12,13 +15,24 @@ spec:
   podManagementPolicy: Parallel
   # A rollout must be slower than DNS caches, or members and clients know no current address.
   minReadySeconds: {{ .Values.minReadySeconds }}
+  updateStrategy:
+    {{- if eq (include "raft-kv.state" .) "broken-pod" }}
+    type: OnDelete
+    rollingUpdate: null
+    {{- else }}
+    {{- /* These are the defaults, but a server-side apply can only remove what it has set. */}}
+    type: RollingUpdate
+    rollingUpdate:
+      partition: 0
+    {{- end }}
   selector:
     matchLabels:
-      app: {{ .Release.Name }}
+      app: {{ $name }}
   template:
     metadata:
       labels:
-        app: {{ .Release.Name }}
+        app: {{ $name }}
+        {{- include "raft-kv.podLabels" (list . "node") | nindent 8 }}
       {{- with .Values.podAnnotations }}
       annotations: {{ toJson . }}
       {{- end }}
@@ -31,7 +45,7 @@ spec:
             - topologyKey: {{ .Values.antiAffinity.topologyKey }}
               labelSelector:
                 matchLabels:
-                  app: {{ .Release.Name }}
+                  app: {{ $name }}
           {{- else }}
           preferredDuringSchedulingIgnoredDuringExecution:
             - weight: 100
@@ -39,7 +53,7 @@ spec:
                 topologyKey: {{ .Values.antiAffinity.topologyKey }}
                 labelSelector:
                   matchLabels:
-                    app: {{ .Release.Name }}
+                    app: {{ $name }}
           {{- end }}
       terminationGracePeriodSeconds: {{ if .Values.maintenance }}1{{ else }}30{{ end }}
       containers:
@@ -69,6 +83,7 @@ spec:
               port: 7101
               scheme: HTTPS
             periodSeconds: 2
+            timeoutSeconds: 10
             failureThreshold: 1800
           livenessProbe:
             httpGet:
@@ -76,6 +91,7 @@ spec:
               port: 7101
               scheme: HTTPS
             periodSeconds: 10
+            timeoutSeconds: 10
             failureThreshold: 6
           readinessProbe:
             httpGet:
@@ -94,13 +110,25 @@ spec:
               valueFrom:
                 fieldRef:
                   fieldPath: metadata.labels['apps.kubernetes.io/pod-index']
-          # The second ConfigMap overrides the first.
+            {{- if dig "limits" "memory" "" (.Values.resources | default dict) }}
+            # The cache for values gets 100 KiB for each MiB of the memory limit.
+            - name: MEMORY_LIMIT_MIB
+              valueFrom:
+                resourceFieldRef:
+                  resource: limits.memory
+                  divisor: 1Mi
+            - name: RAFT_KV_VALUE_MEMORY
+              value: $(MEMORY_LIMIT_MIB)00KiB
+            {{- end }}
           envFrom:
             - configMapRef:
-                name: {{ .Release.Name }}-members
+                name: {{ $name }}-members
+            {{- if kindIs "invalid" .Values.bootstrap }}
+            # This ConfigMap overrides the first, until the cluster has formed.
             - configMapRef:
-                name: {{ .Release.Name }}-bootstrap
+                name: {{ $name }}-bootstrap
                 optional: true
+            {{- end }}
           ports:
             - name: raft-kv
               containerPort: 7101
