@@ -50,7 +50,10 @@ pub(crate) fn read(
 /// Fails if the directory is Git's own, or if a commit could have redirected its path.
 fn check_location(directory: &Path) -> Outcome {
     let real = directory.canonicalize().map_err(unreadable(directory))?;
-    if real.iter().any(|name| name.eq_ignore_ascii_case(".git")) {
+    let is_bare_repository = ["HEAD", "objects", "refs"]
+        .iter()
+        .all(|name| real.join(name).exists());
+    if is_bare_repository || real.iter().any(|name| name.eq_ignore_ascii_case(".git")) {
         let message = format!("{} has Git's own files", directory.display());
         return Err(Failure::usage(message).hint("name a directory of the checkout"));
     }

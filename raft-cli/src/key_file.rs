@@ -182,7 +182,7 @@ fn unreadable(name: &str, error: &serde_json::Error) -> Failure {
 
     let failure = Failure::usage(format!("{name} is not valid: {error}"));
     if error.is_syntax() {
-        return failure.hint("use the output of `export`, `range -o json` or `get -o json`");
+        return failure.hint("use the output of `export`, or a directory with a file for each key");
     }
     failure
 }

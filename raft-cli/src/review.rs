@@ -67,9 +67,13 @@ impl<'a> TextChange<'a> {
     }
 
     fn hunks(&self) -> String {
+        // `diff_lines` would also end a line at a lone carriage return.
+        let old: Vec<&str> = self.old.unwrap_or_default().split_inclusive('\n').collect();
+        let new: Vec<&str> = self.new.unwrap_or_default().split_inclusive('\n').collect();
         TextDiff::configure()
             .timeout(SEARCH_MAX)
-            .diff_lines(self.old.unwrap_or_default(), self.new.unwrap_or_default())
+            .newline_terminated(true)
+            .diff_slices(&old, &new)
             .unified_diff()
             .to_string()
     }
@@ -97,6 +101,12 @@ mod tests {
     fn diff(old: Option<&str>, new: Option<&str>) -> Option<String> {
         let change = TextChange::of(old.map(str::as_bytes), new.map(str::as_bytes))?;
         Some(change.hunks())
+    }
+
+    #[test]
+    fn a_carriage_return_ends_no_line() {
+        let hunks = diff(Some("x\ny\n"), Some("x\na\rb\n")).unwrap();
+        assert_eq!(hunks, "@@ -1,2 +1,2 @@\n x\n-y\n+a\rb\n");
     }
 
     #[test]

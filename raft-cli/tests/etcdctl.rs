@@ -56,6 +56,16 @@ fn a_similar_mistake_keeps_its_own_tip() {
 }
 
 #[test]
+fn no_tip_turns_an_unknown_option_into_a_value() {
+    let ran = alone(&words("put k v --ignore-lease"));
+    assert!(
+        !ran.fails(2).err.contains("-- --ignore-lease"),
+        "{}",
+        ran.err
+    );
+}
+
+#[test]
 fn a_transaction_can_report_a_false_condition_by_its_exit_status() {
     let world = World::new(1);
     let create = r#"{"if":[{"key":"a","exists":false}],"then":[{"put":"a","value":"1"}]}"#;

@@ -29,9 +29,9 @@ fn numbered_lines(count: u32, value: &str) -> String {
     (0..count).map(line).collect()
 }
 
-fn put(world: &World, key: impl Into<Bytes>, value: impl Into<Bytes>) {
+fn put(world: &World, key: impl AsRef<[u8]>, value: impl Into<Bytes>) {
     let client = world.client();
-    let put = async { client.put(key.into(), value.into()).await };
+    let put = async { client.put(key, value.into()).await };
     world.runtime.block_on(put).unwrap();
 }
 

@@ -144,6 +144,7 @@ fn input_that_would_delete_keys_by_mistake_changes_nothing() {
         ("app/", r#"{"key":"ap/a","value":"1"}"#, "has no key under"),
         ("app/", &narrow, "use --prefix app/db/"),
         ("app/", &two_narrow, "use --prefix app/db/"),
+        ("staging/", &narrow, "does not rename them"),
         ("app/", &list, "may be incomplete"),
         ("app/db/", truncated, "is truncated"),
         ("app", r#"{"key":"app/a","value":"1"}"#, "use --prefix app/"),

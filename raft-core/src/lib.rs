@@ -237,7 +237,7 @@
 //! - A node that lost its disk does not count under its old identity ([`MemberId`]).
 //! - No envelope causes a panic, and a [`Rejected`] one changes nothing.
 //! - The safety properties of Raft are asserted after each input, in release builds too.
-
+#![warn(missing_debug_implementations)]
 #![no_std]
 #![forbid(unsafe_code)]
 

@@ -2,6 +2,7 @@
 //! elections. The test decides which node leads, and which errors occur.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::fmt;
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -55,10 +56,19 @@ pub enum Fault {
 }
 
 /// Several nodes that share one store. Dropping it closes all connections.
+#[must_use = "the cluster stops as soon as it is dropped"]
 pub struct FakeCluster {
     shared: Arc<Mutex<FakeState>>,
     nodes: BTreeMap<u64, Node>,
     time: JoinHandle<()>,
+}
+
+impl fmt::Debug for FakeCluster {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("FakeCluster")
+            .field("nodes", &self.nodes.keys())
+            .finish_non_exhaustive()
+    }
 }
 
 struct Node {
@@ -234,8 +244,8 @@ impl FakeCluster {
     }
 
     /// Treats all clients as this user. By default, they have none.
-    pub fn set_user(&self, user: &'static str) {
-        lock(&self.shared).user = user.into();
+    pub fn set_user(&self, user: &str) {
+        lock(&self.shared).user = user.to_owned().into();
     }
 
     /// Makes a node keep its connections without answering, or answer again.
@@ -695,7 +705,10 @@ impl FakeState {
             return self.send(watch_id, Err(error));
         }
 
-        let caller = Caller::default();
+        let caller = Caller {
+            user: self.user.clone(),
+            ..Caller::default()
+        };
         let begun = self
             .watchers
             .watches

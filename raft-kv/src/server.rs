@@ -28,6 +28,7 @@ pub type Members = raft_node_client::Members<NodeId>;
 /// Clones refer to the same node. It stops when the last one is dropped. Before you start a server
 /// on the same directory again, call [`stop`](Self::stop), and wait for [`ended`](Self::ended).
 #[derive(Clone, Debug)]
+#[must_use = "the node stops as soon as its server is dropped"]
 pub struct Server(Handle<KvService>);
 
 /// Why a server cannot start.
@@ -124,7 +125,6 @@ impl Server {
     }
 
     /// Returns a handle whose requests may take this long, all attempts together. Default 10 s.
-    #[must_use]
     pub fn timeout(&self, timeout: Duration) -> Self {
         Self(self.0.timeout(timeout))
     }

@@ -77,9 +77,8 @@ async fn the_audit_log_says_who_has_changed_what() {
         let what = field("name") + &field("key");
         [field("user"), field("action"), what, field("rights")].join("|")
     };
-    let told: Vec<String> = all.iter().map(told).collect();
     assert_eq!(
-        told,
+        all.iter().map(told).collect::<Vec<_>>(),
         [
             "|become leader||",
             "admin|close access||",
@@ -90,6 +89,10 @@ async fn the_audit_log_says_who_has_changed_what() {
         ]
     );
     assert_eq!(all[5]["revision"], all[4]["revision"]);
+
+    let _backup = admin.backup().await.unwrap();
+    let all = records(&file, "backup");
+    assert_eq!(told(all.last().unwrap()), "admin|save backup||");
 
     // `logrotate` renames the file, and needs no signal.
     fs::rename(&file, home.path().join("audit.jsonl.1")).unwrap();

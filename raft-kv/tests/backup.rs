@@ -615,6 +615,6 @@ async fn a_restored_store_refuses_0_1_0_until_its_cluster_is_formed() {
     nodes.again(2).await;
     soon(nodes.running[&1].ready()).await.unwrap();
     nodes.stop(2).await;
-    dial.connect(&nodes.cluster[&1]).await.unwrap();
+    let _ = dial.connect(&nodes.cluster[&1]).await.unwrap();
     nodes.stop_all().await;
 }

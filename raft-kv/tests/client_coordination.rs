@@ -131,7 +131,7 @@ async fn a_client_that_times_out_leaves_the_queue_of_a_lock() {
             .await
             .unwrap()
             .into_id();
-        Some((lease, client.put("k", "1").lease(lease).await.ok()?))
+        Some((lease, client.put("k", "1").lease_id(lease).await.ok()?))
     })
     .await;
     let watch = client.watch(KeyRange::Key("k".into()));
@@ -192,7 +192,7 @@ async fn a_put_keeps_the_lease_or_the_value_of_its_key() {
         let kv = client.get("k").await.unwrap().kv.unwrap();
         (kv.value, kv.lease)
     };
-    let bound = client.put("k", "ignored").lease(lease).keep_value();
+    let bound = client.put("k", "ignored").lease_id(lease).keep_value();
     bound.await.unwrap();
     assert_eq!(stored().await, ("v".into(), lease));
     client.put("k", "new").keep_lease().await.unwrap();

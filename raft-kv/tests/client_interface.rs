@@ -70,7 +70,7 @@ async fn the_longest_times_and_highest_limits_work_or_are_refused() {
     soon(client.put("k", "2")).await.unwrap();
     soon(watch.next()).await.unwrap();
     soon(client.get("k").stale()).await.unwrap();
-    soon(client.lock("l").wait(Duration::MAX)).await.unwrap();
+    let _ = soon(client.lock("l").wait(Duration::MAX)).await.unwrap();
 
     assert!(soon(client.grant(Duration::MAX)).await.is_err());
     assert!(soon(client.lock("m").ttl(Duration::MAX)).await.is_err());

@@ -190,7 +190,7 @@ fn write(operation: Operation) -> Request {
     })
 }
 
-fn put(key: impl Into<Bytes>, value: impl Into<Bytes>) -> Request {
+fn put(key: impl AsRef<[u8]>, value: impl Into<Bytes>) -> Request {
     write(Operation::Put(Put::new(key, value), vec![]))
 }
 

@@ -261,7 +261,7 @@ async fn send_notice(address: &str, certificates: &Path, cluster: ClusterId, nod
     };
     let tls = Arc::new(Tls::for_client(certificates).unwrap());
     let dial = Dial::new(patient_network(), Role::Client, local).transport(tls);
-    dial.connect(address).await.unwrap();
+    let _ = dial.connect(address).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -105,7 +105,7 @@ async fn a_leader_at_its_data_limit_refuses_commands_that_add_data() {
     assert!(status.problems_text().contains("--state-max"), "{status:?}");
 
     a_retry_gets_its_reply(&address).await;
-    client.grant(Duration::from_secs(60)).await.unwrap();
+    let _ = client.grant(Duration::from_secs(60)).await.unwrap();
     let all = KeyRange::Prefix("k".into());
     assert_eq!(client.delete(all).await.unwrap().count, number);
     until(async || client.put("again", "1").await.is_ok()).await;

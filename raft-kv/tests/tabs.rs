@@ -219,10 +219,10 @@ async fn a_lock_has_its_holder_and_its_queue_in_the_order_of_arrival() {
 
     // Its key is not the last one in byte order, but it arrives last.
     let key = lock_queue::key(b"jobs/nightly", 1, early.id());
-    client.put(key, "host-b").lease(early.id()).await.unwrap();
+    client.put(key, "host-b").lease(&early).await.unwrap();
     client
         .put("services/web", "up")
-        .lease(early.id())
+        .lease(&early)
         .await
         .unwrap();
 
@@ -244,7 +244,7 @@ async fn a_semaphore_shows_all_its_holders() {
     let lease = client.grant(Duration::from_secs(600)).await.unwrap();
     for number in 0..8 {
         let key = lock_queue::numbered_key(b"reboot", 7, lease.id(), number);
-        client.put(key, "").lease(lease.id()).await.unwrap();
+        client.put(key, "").lease(&lease).await.unwrap();
     }
 
     let rows = rows(&store.page("/locks"));

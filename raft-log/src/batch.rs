@@ -12,7 +12,8 @@ use crate::snapshot::FinishedSnapshot;
 pub struct Record<'a> {
     /// One more than the index of the previous record. The first is 1.
     pub index: u64,
-    /// At least 1, and at least the term of the previous record. Without terms, use 1 everywhere.
+    /// At least 1, and at least the term of the previous record. Without terms, start with 1, and
+    /// raise it whenever you truncate the log.
     pub term: u64,
     /// A record type that the caller defines. [`Recovery::kinds`](crate::Recovery::kinds) lists the
     /// records whose kind is not 0.
@@ -106,13 +107,13 @@ impl<'a> Batch<'a> {
     /// Changing the fallback costs two more syncs, while repeating it is free. Therefore, store a
     /// bound that holds for a long time, such as a term that is far ahead.
     ///
-    /// [`Salvage`]: crate::Salvage
+    /// [`Salvage`]: crate::salvage::Salvage
     pub fn fallback(&mut self, fallback: &'a [u8]) -> &mut Self {
         self.fallback = Some(fallback);
         self
     }
 
-    /// Removes the corrupt files that a [repair](crate::Salvage::repair) has kept, after this batch
+    /// Removes the corrupt files that a [repair](crate::salvage::Salvage::repair) has kept, after this batch
     /// is durable. Use it when the lost records have been restored. Without such files, it costs
     /// nothing.
     pub fn remove_damaged_files(&mut self) -> &mut Self {

@@ -26,7 +26,7 @@ pub enum OpenError {
         /// The directory.
         dir: PathBuf,
     },
-    /// Acknowledged records are corrupt or missing. See [`Salvage`](crate::Salvage).
+    /// Acknowledged records are corrupt or missing. See [`Salvage`](crate::salvage::Salvage).
     #[error("{}: {location}{at}: {what}; repair the log, and do not use an older copy, which would lack acknowledged writes", file.display(), location = Location(what, *offset), at = AtIndex(*index))]
     Corrupt {
         /// The corrupt or missing file.
@@ -188,7 +188,7 @@ pub enum Damage {
     /// A snapshot file is valid, but is not the one that the log has marked for its index.
     #[error("this record marks another snapshot than the file in the directory")]
     SnapshotForeign,
-    /// A [repair](crate::Salvage::repair) has started, and has to be repeated.
+    /// A [repair](crate::salvage::Salvage::repair) has started, and has to be repeated.
     #[error("a repair of this log did not finish")]
     RepairInterrupted,
     /// The end of the log is invalid, and no crash could have left the files like this.
@@ -244,7 +244,7 @@ pub struct Failure {
     /// The file or directory.
     pub file: PathBuf,
     /// The error of the operating system.
-    pub source: io::Error,
+    pub r#source: io::Error,
     is_read: bool,
 }
 
@@ -328,7 +328,7 @@ impl Failure {
         )
     }
 
-    /// Whether the disk could not read a part of the file. [`Salvage`](crate::Salvage) reads the
+    /// Whether the disk could not read a part of the file. [`Salvage`](crate::salvage::Salvage) reads the
     /// rest. File systems with checksums, such as btrfs and ZFS, report all corruption in this way.
     #[must_use]
     pub fn is_bad_sector(&self) -> bool {
@@ -364,7 +364,13 @@ pub enum WriteError {
     },
     /// The batch is not valid for this log. Nothing was written, and the log stays usable.
     #[error("the batch was refused and nothing was written: {0}")]
-    Invalid(#[from] InvalidBatch),
+    Invalid(InvalidBatch),
+}
+
+impl From<InvalidBatch> for WriteError {
+    fn from(error: InvalidBatch) -> Self {
+        Self::Invalid(error)
+    }
 }
 
 impl WriteError {

@@ -19,7 +19,7 @@ pub use verify::Verified;
 
 use crate::error::OpenError;
 use crate::files::{Files, OsFiles};
-use crate::open::{Survey, lock, survey};
+use crate::open::{Survey, absolute, lock, survey};
 
 /// Why there is nothing to inspect.
 #[derive(Debug, Error)]
@@ -43,6 +43,7 @@ pub enum InspectError {
 }
 
 /// A locked log that can only be read.
+#[must_use = "the directory is unlocked as soon as this is dropped"]
 pub struct Inspection<F: Files = OsFiles> {
     files: ReadOnly<F>,
     dir: PathBuf,
@@ -64,7 +65,7 @@ impl Inspection<OsFiles> {
     /// [`InspectError::Missing`], [`InspectError::Empty`], [`OpenError::NotALog`],
     /// [`OpenError::Locked`] or [`OpenError::Io`].
     pub fn open(dir: impl AsRef<Path>) -> Result<Self, InspectError> {
-        Inspection::open_with(OsFiles, dir.as_ref())
+        Inspection::open_with(OsFiles, &absolute(dir.as_ref())?)
     }
 }
 

@@ -1,3 +1,8 @@
+// These definitions replace the links of README.md, which lead to files in the repository.
+//! [docs/rollbacks.md]: #other-documents
+//! [raft-core/example/README.md]: #other-documents
+//! [sim/README.md]: #other-documents
+//!
 #![doc = include_str!("../README.md")]
 //!
 //! # Main types
@@ -11,6 +16,8 @@
 //!   share one sync (group commit), and a callback receives the highest durable job number.
 //! - [`inspect::Inspection`] verifies and reads a log that is not open, without changing it. So do
 //!   the commands `raft-kv log verify` and `raft-kv log dump`.
+//! - `storage::LogStorage` implements the `Storage` trait of raft-core. It needs the feature
+//!   `raft-core`.
 //! - [`Files`] is the interface to the file system. The package `raft-log-sim` implements it with a
 //!   simulated disk, for tests.
 //!
@@ -50,22 +57,30 @@
 //!
 //! # Repair
 //!
-//! If opening reports corruption or a bad sector, [`Salvage::open`] reads what is left: the newest
-//! intact snapshot, and the records after it up to the first lost one. [`Salvage::repair`] builds a
-//! new log from that data. [`Remains`] reads all other entries and snapshot blocks that are left,
-//! so that several corrupt logs can complete each other. As a last resort,
-//! [`SnapshotCopy::combine`] continues reading after a lost block, and [`Remains::flipped_bits`]
-//! finds single-bit errors in records.
+//! If opening reports corruption or a bad sector, the module [`salvage`] reads what is left, and
+//! builds a new log from it.
 //!
 //! [`Reader::check`] scrubs the log while it is open. If it finds corruption, call
 //! [`Log::retire_segments`], and compact up to the index that it returns.
+//!
+//! # Other documents
+//!
+//! Some links on this page refer to these files in the repository:
+//!
+//! - `docs/rollbacks.md`
+//! - `raft-core/example/README.md`
+//! - `raft-log/sim/README.md`
+#![warn(missing_debug_implementations)]
 
 pub mod files;
 pub mod inspect;
 #[cfg(doc)]
 pub mod log_format;
+pub mod salvage;
 #[cfg(doc)]
 pub mod snapshot_format;
+#[cfg(feature = "raft-core")]
+pub mod storage;
 mod threads;
 pub mod writer;
 
@@ -87,7 +102,6 @@ mod read_ahead;
 mod reader;
 mod recovery;
 mod recycle;
-mod salvage;
 mod segment;
 mod shared;
 mod snapshot;
@@ -111,10 +125,6 @@ pub use position::{Position, RecordId};
 pub use prepare::Space;
 pub use reader::Reader;
 pub use recovery::TrimmedTail;
-pub use salvage::{
-    CombinedSnapshot, End, FlippedBit, Remains, Run, SNAPSHOT_BLOCK_BYTES, Salvage, SnapshotCopies,
-    SnapshotCopy, find_flipped_bit,
-};
 pub use snapshot::{
     FinishedSnapshot, SnapshotDamage, SnapshotEncoder, SnapshotId, SnapshotReadError,
     SnapshotReader, SnapshotReceiveError, SnapshotReceiver, SnapshotWriteError, SnapshotWriter,

@@ -33,6 +33,7 @@ const BUFFER_KEPT_BYTES: usize = 8 * 1024 * 1024;
 ///
 /// It has one owner, which writes. Any number of [`Reader`]s can read at the same time.
 #[doc(alias = "WAL")]
+#[must_use = "the log unlocks its directory as soon as it is dropped"]
 pub struct Log<F: Files = OsFiles> {
     // Declared before the lock, so that its thread has ended when the directory is unlocked.
     pub(crate) preparer: Preparer<F>,

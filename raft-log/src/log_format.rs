@@ -363,7 +363,7 @@
 //! 4. Rename the file to `superblock`; sync the directory.
 //!
 //! These snapshots and the segments below M are removed when the caller asks for it. Until then,
-//! [`Remains`](crate::Remains) reads every entry in them that verifies.
+//! [`Remains`](crate::salvage::Remains) reads every entry in them that verifies.
 //!
 //! # Versions
 //!

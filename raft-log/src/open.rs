@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 use std::io;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use crate::batch::Batch;
@@ -96,6 +96,11 @@ pub fn peek_identity_with<F: Files>(files: &F, dir: &Path) -> Result<Option<Vec<
     }
 }
 
+/// Resolves a relative path now, because the process may change its working directory later.
+pub(crate) fn absolute(dir: &Path) -> Result<PathBuf, OpenError> {
+    std::path::absolute(dir).map_err(|source| Failure::new("resolve the path", dir, source).into())
+}
+
 impl Log<OsFiles> {
     /// Opens the log in a directory. Creates one if the directory is missing or empty.
     ///
@@ -105,12 +110,13 @@ impl Log<OsFiles> {
     /// # Errors
     /// See [`OpenError`]. No acknowledged record is lost by a failed attempt.
     pub fn open(dir: impl AsRef<Path>, options: Options) -> Result<(Log, Recovery), OpenError> {
-        Log::open_with(OsFiles, dir.as_ref(), options)
+        Log::open_with(OsFiles, &absolute(dir.as_ref())?, options)
     }
 }
 
 impl<F: Files> Log<F> {
-    /// [`Log::open`] with other [`Files`].
+    /// [`Log::open`] with other [`Files`]. They get the path as it is, so pass an absolute one if
+    /// the working directory may change.
     ///
     /// # Errors
     /// See [`Log::open`].

@@ -1,6 +1,12 @@
-//! Reads what is left of a damaged log, and makes a new log of it.
+//! Repair: reads what is left of a corrupt log, and builds a new log from it.
 //!
-//! `log_format.rs` has the rules, under "Repair".
+//! [`Salvage::open`] reads the newest intact snapshot, and the records after it up to the first
+//! lost one. [`Salvage::repair`] builds a new log from that data. [`Remains`] reads all other
+//! entries and snapshot blocks that are left, so that several corrupt logs can complete each other.
+//! As a last resort, [`SnapshotCopy::combine`] continues reading after a lost block, and
+//! [`Remains::flipped_bits`] finds single-bit errors in records.
+//!
+//! [`log_format`](crate::log_format) has the rules, under "Repair".
 
 mod flipped_bits;
 mod remains;
@@ -15,7 +21,7 @@ use crate::error::{Damage, Failure, OpenError};
 use crate::files::{Files, OsFiles};
 use crate::format::{BadBlock, HEADER_BYTES, SegmentHeader};
 use crate::inspect::ReadOnly;
-use crate::open::{Names, Recovery, check_counters, describe, examine_segments, lock};
+use crate::open::{Names, Recovery, absolute, check_counters, describe, examine_segments, lock};
 use crate::open_files::OpenFiles;
 use crate::position::RecordId;
 use crate::reader::Reader;
@@ -61,6 +67,7 @@ pub enum End {
 /// This relies on Raft's Log Matching Property: index and term determine a record, and all before
 /// it.
 #[non_exhaustive]
+#[must_use = "the directory is unlocked as soon as this is dropped"]
 pub struct Salvage<F: Files = OsFiles> {
     /// The identity of the log.
     pub identity: Vec<u8>,
@@ -109,7 +116,7 @@ impl Salvage<OsFiles> {
     /// with [`Damage::Counter`].
     /// Also [`OpenError::Locked`], [`OpenError::UnknownVersion`] and [`OpenError::Io`].
     pub fn open(dir: impl AsRef<Path>) -> Result<Self, OpenError> {
-        Salvage::open_with(OsFiles, dir.as_ref())
+        Salvage::open_with(OsFiles, &absolute(dir.as_ref())?)
     }
 }
 

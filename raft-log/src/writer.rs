@@ -244,6 +244,7 @@ pub enum CloseError {
 /// The handle of the group commit thread. Dropping it has the same effect as [`Writer::close`].
 #[derive(Debug)]
 #[doc(alias = "group_commit")]
+#[must_use = "the writer stops as soon as it is dropped"]
 pub struct Writer<F: Files = OsFiles> {
     queue: Arc<Queue>,
     reader: Reader<F>,

@@ -1,6 +1,6 @@
 //! All tests of the log are one program, so that the harness is compiled and linked once.
-//! `cargo test --test raft-log damage_cases::` runs the tests of one file. Only the test
-//! that measures the memory of its whole process is a program of its own.
+//! `cargo test --test raft-log damage_cases::` runs the tests of one file. Only the tests
+//! that measure or change their whole process are programs of their own.
 #![allow(
     clippy::unwrap_used,
     clippy::indexing_slicing,
@@ -36,6 +36,7 @@ mod salvage;
 mod snapshot;
 mod snapshot_damage;
 mod snapshot_metadata;
+mod storage;
 mod strace;
 mod terminator;
 mod watermark;

@@ -125,7 +125,7 @@ pub(crate) fn foreign_segment() -> Vec<u8> {
     let identity = b"other".to_vec();
     let mut options = options();
     options.identity = identity;
-    open_with(&disk, options);
+    let _ = open_with(&disk, options);
     content(&disk, &segment(1))
 }
 

@@ -16,7 +16,8 @@ use crate::hostile::{self, COPY_TAGS, SEAL_ALL, push_part};
 use proptest::prelude::*;
 
 use raft_log::inspect::Inspection;
-use raft_log::{Batch, Damage, Log, OpenError, Record, Salvage};
+use raft_log::salvage::Salvage;
+use raft_log::{Batch, Damage, Log, OpenError, Record};
 use raft_log_sim::{Fault, SimDisk};
 
 type Target = (&'static str, fn(&[u8]));

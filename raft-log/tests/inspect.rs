@@ -146,7 +146,7 @@ fn snapshots_are_verified_wholly() {
 #[test]
 fn invalid_bytes_are_read_once() {
     let disk = SimDisk::new();
-    open_with(&disk, segments_of(1024 * 1024));
+    let _ = open_with(&disk, segments_of(1024 * 1024));
     disk.kill();
     disk.rot(&segment(1), |bytes| bytes[700_000..].fill(0xa5));
     let windows = 1024 / 64;
@@ -170,7 +170,7 @@ fn a_log_is_inspected_or_open_but_not_both() {
     let error = try_open(&disk).unwrap_err();
     assert_matches!(error, OpenError::Locked { .. });
     drop(inspection);
-    open(&disk);
+    let _ = open(&disk);
 }
 
 #[test]

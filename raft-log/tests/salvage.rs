@@ -13,7 +13,8 @@ use crate::common::{
 use crate::harness::{dir, options, segments_of};
 use crate::hostile::seal_block;
 use fastrand::Rng;
-use raft_log::{Batch, Damage, End, Log, OpenError, RecordId, Remains, Salvage};
+use raft_log::salvage::{End, Remains, Salvage};
+use raft_log::{Batch, Damage, Log, OpenError, RecordId};
 use raft_log_sim::SimDisk;
 
 /// A log as Raft writes it: index and term determine an entry, and all entries before it.
@@ -255,7 +256,7 @@ fn random_damage_is_described_truthfully_and_repaired() {
         let left = disk.files().into_iter().filter(is_left).count();
         assert_eq!(left, usize::from(log.snapshot().is_some()));
         drop(log);
-        written.check_repaired(disk, kept);
+        let _ = written.check_repaired(disk, kept);
     }
     let least = cases / 10;
     assert!(
@@ -292,7 +293,7 @@ fn a_power_loss_leaves_a_log_that_is_repaired_or_can_be_repaired_again() {
                     );
                     repair(again).unwrap();
                 }
-                written.check_repaired(&disk, expected.0);
+                let _ = written.check_repaired(&disk, expected.0);
             }
         }
     }

@@ -680,7 +680,7 @@ fn a_writer_holds_the_directory() {
     drop(writer);
     let closed = snapshots.create(1, 1, &[]).unwrap_err();
     assert_matches!(closed, SnapshotWriteError::Closed { .. });
-    recover(&disk);
+    let _ = recover(&disk);
 }
 
 /// A snapshot is written on another thread, and marked through the writer, with records after it.

@@ -11,9 +11,10 @@ use crate::common::{
 use crate::harness::{bits, lengths_to_truncate};
 use proptest::prelude::*;
 use raft_log::inspect::Inspection;
+use raft_log::salvage::{End, Salvage};
 use raft_log::{
-    Batch, Damage, End, Log, OpenError, Record, Salvage, SnapshotDamage, SnapshotId,
-    SnapshotReadError, SnapshotReceiveError, SnapshotWriteError,
+    Batch, Damage, Log, OpenError, Record, SnapshotDamage, SnapshotId, SnapshotReadError,
+    SnapshotReceiveError, SnapshotWriteError,
 };
 use raft_log_sim::SimDisk;
 

@@ -4,9 +4,10 @@ use std::io::Read;
 
 use crate::common::{append, assert_matches, content, open, recover, seal, snapshot_file};
 use crate::harness::dir;
+use raft_log::salvage::{Remains, SnapshotCopy};
 use raft_log::{
-    Remains, SNAPSHOT_METADATA_BYTES_MAX, SnapshotCopy, SnapshotDamage, SnapshotReadError,
-    SnapshotReceiveError, SnapshotWriteError,
+    SNAPSHOT_METADATA_BYTES_MAX, SnapshotDamage, SnapshotReadError, SnapshotReceiveError,
+    SnapshotWriteError,
 };
 use raft_log_sim::SimDisk;
 

@@ -26,6 +26,7 @@ use crate::sync::lock;
 /// responses of several frames, use [`Dial::connect`].
 #[derive(Clone, Debug)]
 #[doc(alias = "RPC")]
+#[must_use = "the connection closes as soon as its last client is dropped"]
 pub struct Client {
     connection: Arc<ClientConnection>,
 }
@@ -48,6 +49,28 @@ impl Drop for ClientConnection {
     }
 }
 
+/// Fails the requests when the connection's task ends, also if its runtime drops it.
+struct EndOfTask {
+    queue: Arc<SendQueue>,
+    requests: Arc<Requests>,
+}
+
+impl EndOfTask {
+    fn fail_requests(&self, reason: &CloseReason) {
+        // Closed first, so that the list of unsent requests is final.
+        self.queue.close();
+        self.requests.close(reason, &self.queue.unsent());
+    }
+}
+
+impl Drop for EndOfTask {
+    fn drop(&mut self) {
+        if self.requests.close_reason().is_none() {
+            self.fail_requests(&CloseReason::Local);
+        }
+    }
+}
+
 impl Client {
     /// Connects to `address`, in the form `host:port`.
     ///
@@ -62,7 +85,7 @@ impl Client {
             ..
         } = dial.attempt(address, dial.config.connect_timeout).await?;
 
-        // Rejects frames when it is full: a caller waits for each answer, so no request may vanish.
+        // A caller waits for each response, so a full queue must not drop a request.
         let queue = Arc::new(SendQueue::new(
             dial.config.role(dial.role),
             Overflow::Reject,
@@ -85,15 +108,13 @@ impl Client {
         };
 
         debug!(%remote, who = %connection.hello.identity, "connected");
+        let end = EndOfTask { queue, requests };
         tokio::spawn(async move {
-            let reason = task
-                .run(&queue, &Delivery::Requests(requests.clone()))
-                .await;
+            let delivery = Delivery::Requests(end.requests.clone());
+            let reason = task.run(&end.queue, &delivery).await;
             debug!(%remote, %reason, "disconnected");
 
-            // Closed first, so that the list of unsent requests is final.
-            queue.close();
-            requests.close(&reason, &queue.unsent());
+            end.fail_requests(&reason);
             task.linger().await;
         });
 
@@ -104,13 +125,13 @@ impl Client {
 
     /// Sends a request, and waits for the response. First waits while
     /// [`NetworkConfig::in_flight_max`](crate::NetworkConfig::in_flight_max) other requests are in
-    /// flight.
+    /// flight, and while the send queue is full.
     ///
     /// It ends after [`NetworkConfig::request_timeout`](crate::NetworkConfig::request_timeout) at
     /// the latest. If the future is dropped, the request may still be carried out.
     ///
     /// # Errors
-    /// See [`RequestError`]. A full send queue rejects the request with [`SendError::Full`].
+    /// See [`RequestError`].
     pub async fn request(&self, kind: u8, body: impl Into<Body>) -> Result<Frame, RequestError> {
         let limit = self.connection.request_timeout;
         let answer = timeout(limit, self.exchange(kind, body.into())).await;
@@ -139,7 +160,8 @@ impl Client {
         // Removes the entry whenever this future ends.
         let _open = OpenRequest { requests, id };
 
-        queue.push(kind, id, body).map_err(|error| {
+        let queued = queue.push_when_ready(kind, id, body).await;
+        queued.map_err(|error| {
             // If the connection has ended, its reason says more than this error.
             match (error, requests.close_reason()) {
                 (SendError::Closed, Some(reason)) => RequestError::NotSent(NotSent::Closed(reason)),

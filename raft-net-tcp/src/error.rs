@@ -47,7 +47,7 @@ pub enum CloseReason {
     },
     /// The hello is invalid.
     #[error("the other side's hello is invalid: {0}")]
-    BadHello(#[from] BadHello),
+    BadHello(BadHello),
     /// The handshake took too long.
     #[error("the other side did not finish the handshake within {after:?}")]
     HandshakeTimeout {
@@ -104,6 +104,12 @@ pub enum CloseReason {
     /// The socket failed.
     #[error("the connection broke: {0}")]
     Io(io::ErrorKind),
+}
+
+impl From<BadHello> for CloseReason {
+    fn from(error: BadHello) -> Self {
+        Self::BadHello(error)
+    }
 }
 
 impl CloseReason {
@@ -214,7 +220,13 @@ pub enum ConnectError {
     },
     /// The configuration is invalid.
     #[error("{}", self.reason())]
-    Config(#[from] NetworkConfigError),
+    Config(NetworkConfigError),
+}
+
+impl From<NetworkConfigError> for ConnectError {
+    fn from(error: NetworkConfigError) -> Self {
+        Self::Config(error)
+    }
 }
 
 impl ConnectError {
@@ -253,11 +265,17 @@ pub enum BindError {
         /// The given address.
         address: String,
         /// The error of the operating system.
-        source: io::Error,
+        r#source: io::Error,
     },
     /// The configuration is invalid.
     #[error("invalid configuration: {0}")]
-    Config(#[from] NetworkConfigError),
+    Config(NetworkConfigError),
+}
+
+impl From<NetworkConfigError> for BindError {
+    fn from(error: NetworkConfigError) -> Self {
+        Self::Config(error)
+    }
 }
 
 /// Why a frame was not accepted. It will not be sent.

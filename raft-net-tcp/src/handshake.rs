@@ -113,6 +113,9 @@ pub(crate) fn cluster_text(cluster: [u8; 16]) -> String {
 }
 
 /// Identifies a process. Clients can use the default, which is all zero.
+///
+/// A process that connects as a peer needs a `node` id of its own, because a listener keeps only
+/// one connection for each node and role.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub struct ProcessIdentity {
     /// The id of the node's cluster, or [`UNKNOWN_CLUSTER`].

@@ -27,6 +27,9 @@ const FRAMES_MAX: usize = 256;
 /// All connections have the same priority, so a frame of a node may wait for one frame of each
 /// client. To prefer some connections, or to learn when one ends, use [`Listener::accept`] instead.
 ///
+/// The inbox applies backpressure: while the replies to a client fill its send queue, the inbox
+/// takes no further frames from that client. Other connections are not affected.
+///
 /// ```
 /// use raft_net_tcp::{Inbox, Listener};
 ///
@@ -35,13 +38,15 @@ const FRAMES_MAX: usize = 256;
 ///     loop {
 ///         for incoming in inbox.recv_many().await {
 ///             let frame = &incoming.frame;
-///             // This fails if the client has left, or does not read.
-///             let _ = incoming.reply(frame.kind, frame.body.clone());
+///             if let Err(error) = incoming.reply(frame.kind, frame.body.clone()) {
+///                 eprintln!("cannot reply: {error}"); // For example, the client has left.
+///             }
 ///         }
 ///     }
 /// }
 /// ```
 #[derive(Debug)]
+#[must_use = "the inbox closes its connections as soon as it is dropped"]
 pub struct Inbox {
     frames: mpsc::Receiver<Incoming>,
     task: JoinHandle<()>,
@@ -102,13 +107,27 @@ impl Drop for Inbox {
 }
 
 impl Incoming {
-    /// Queues a frame with the same request id on the same connection, without waiting.
+    /// Queues a frame with the same request id on the same connection. Replies are sent in the
+    /// order of the calls.
+    ///
+    /// The call never blocks the caller's loop. If the send queue is full, the reply waits in
+    /// memory, and the inbox takes no further frames from this connection until there is capacity.
+    ///
+    /// So beyond its send queue, a connection holds at most the replies to the frames that the
+    /// inbox has already taken: the 256 in the inbox, and those that the caller holds. If that may
+    /// be too much memory, or for a stream of replies, wait in [`sender`](Self::sender) instead.
     ///
     /// # Errors
-    /// See [`SendError`].
+    /// See [`SendError`], except [`SendError::Full`].
     pub fn reply(&self, kind: u8, body: impl Into<Body>) -> Result<(), SendError> {
-        let request_id = self.frame.request_id;
-        self.origin.sender.try_send(kind, request_id, body)
+        let queue = &self.sender().queue;
+        queue.push_beyond_limits(kind, self.frame.request_id, body.into())
+    }
+
+    /// The sending half of the connection. [`Sender::send`] waits for capacity, so call it in a
+    /// task of its own. Otherwise one client that does not read stops the caller's loop.
+    pub fn sender(&self) -> &Sender {
+        &self.origin.sender
     }
 
     /// The handshake message of the other side.
@@ -144,6 +163,9 @@ async fn forward(mut link: Link, inbox: mpsc::Sender<Incoming>) {
     });
 
     while let Ok(frame) = link.receiver.recv().await {
+        // A client that does not read its replies must not fill the memory with more of them.
+        origin.sender.queue.below_limits().await;
+
         let origin = origin.clone();
         if inbox.send(Incoming { frame, origin }).await.is_err() {
             return;

@@ -1,4 +1,14 @@
+// These definitions replace the links of README.md, which lead to files in the repository.
+//! [raft-core/example/README.md]: #other-documents
+//!
 #![doc = include_str!("../README.md")]
+//!
+//! # Other documents
+//!
+//! Some links on this page refer to these files in the repository:
+//!
+//! - `raft-core/example/README.md`
+#![warn(missing_debug_implementations)]
 
 mod client;
 mod codec;

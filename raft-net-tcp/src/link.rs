@@ -22,6 +22,7 @@ use crate::transport::Security;
 /// An open connection.
 #[derive(Debug)]
 #[non_exhaustive]
+#[must_use = "the connection closes as soon as the link is dropped"]
 pub struct Link {
     /// The handshake message of the other side.
     pub hello: Hello,
@@ -40,7 +41,7 @@ pub struct Link {
 /// Sends frames on a connection. Clones are cheap, and do not keep the connection open.
 #[derive(Clone, Debug)]
 pub struct Sender {
-    queue: Arc<SendQueue>,
+    pub(crate) queue: Arc<SendQueue>,
 }
 
 impl Sender {
@@ -97,6 +98,7 @@ impl Sender {
 /// Receives frames from a connection. Dropping it closes the connection after all queued frames are
 /// sent.
 #[derive(Debug)]
+#[must_use = "the connection closes as soon as its receiver is dropped"]
 pub struct Receiver {
     receive_queue: Arc<ReceiveQueue>,
     queue: Arc<SendQueue>,
@@ -164,6 +166,27 @@ pub(crate) struct Opened {
     pub(crate) security: Security,
 }
 
+/// Closes a link when its task ends, also if its runtime drops the task.
+struct EndOfTask {
+    queue: Arc<SendQueue>,
+    receive_queue: Arc<ReceiveQueue>,
+}
+
+impl EndOfTask {
+    /// Only the first reason counts.
+    fn close(&self, reason: CloseReason) {
+        // Closed before the reason is visible, so that the list of unsent frames is final then.
+        self.queue.close();
+        self.receive_queue.close(reason);
+    }
+}
+
+impl Drop for EndOfTask {
+    fn drop(&mut self) {
+        self.close(CloseReason::Local);
+    }
+}
+
 /// Starts the task of a connection. It ends at once when `replaced` is ready. That is dropped after
 /// the socket is closed.
 pub(crate) fn spawn(
@@ -204,20 +227,22 @@ pub(crate) fn spawn(
     let role = link.hello.role;
     debug!(%remote, %role, %who, version, "connected");
 
+    let end = EndOfTask {
+        queue,
+        receive_queue,
+    };
     tokio::spawn(async move {
         let mut replaced = pin!(replaced);
-        let delivery = Delivery::Queue(receive_queue.clone());
+        let delivery = Delivery::Queue(end.receive_queue.clone());
         let reason = tokio::select! {
             biased;
-            reason = task.run(&queue, &delivery) => reason,
+            reason = task.run(&end.queue, &delivery) => reason,
             () = &mut replaced => CloseReason::Replaced,
         };
 
         debug!(%remote, %role, %who, %reason, "disconnected");
-        // Closed before the reason is visible, so that the list of unsent frames is final then.
-        queue.close();
         let is_replaced = reason == CloseReason::Replaced;
-        receive_queue.close(reason);
+        end.close(reason);
 
         // A replaced connection is closed at once. Any other socket stays open for a while, and
         // counts towards the limits until `replaced` is dropped.

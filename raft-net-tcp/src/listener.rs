@@ -56,6 +56,7 @@ const LOG_WINDOW: Duration = Duration::from_secs(10);
 /// Accepts connections on one address. Dropping it closes the socket, but not the accepted
 /// connections.
 #[derive(Debug)]
+#[must_use = "the listener closes its port as soon as it is dropped"]
 pub struct Listener {
     links: mpsc::Receiver<Accepted>,
     local_addr: SocketAddr,

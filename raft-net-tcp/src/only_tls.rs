@@ -1,5 +1,6 @@
 //! Refuses connections without TLS, as soon as that is needed.
 
+use std::fmt;
 use std::io;
 use std::sync::Arc;
 
@@ -21,6 +22,14 @@ use crate::transport::{Secured, Security, Transport};
 pub struct OnlyTls {
     transport: Arc<dyn Transport>,
     needs_tls: watch::Receiver<bool>,
+}
+
+impl fmt::Debug for OnlyTls {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("OnlyTls")
+            .field("needs_tls", &*self.needs_tls.borrow())
+            .finish_non_exhaustive()
+    }
 }
 
 impl OnlyTls {

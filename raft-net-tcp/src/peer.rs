@@ -38,6 +38,7 @@ const BULK_FAILURES_MAX: u64 = 3;
 /// [Bulk data](Peer::try_send_bulk) has a second connection, so that it does not delay other
 /// frames.
 #[derive(Debug)]
+#[must_use = "the peer disconnects as soon as it is dropped"]
 pub struct Peer {
     queue: Arc<SendQueue>,
     bulk_queue: Arc<SendQueue>,
@@ -145,7 +146,8 @@ impl Peer {
         Ok(peer)
     }
 
-    /// Queues a frame without waiting, also while there is no connection.
+    /// Queues a frame without waiting, also while there is no connection. The frame is lost if the
+    /// next attempt to connect fails, or if the connection breaks.
     ///
     /// # Errors
     /// See [`SendError`].

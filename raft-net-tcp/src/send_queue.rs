@@ -4,7 +4,7 @@
 //! A frame that was taken may have been sent. A frame that is still in the queue was not.
 
 use std::collections::VecDeque;
-use std::sync::Mutex;
+use std::sync::{Mutex, MutexGuard};
 use std::task::Context;
 
 use tokio::sync::Notify;
@@ -50,7 +50,7 @@ struct Inner {
     /// The total size of all taken frames.
     drained_bytes: u64,
     task: WakerSlot,
-    /// The number of callers that wait in [`SendQueue::push_when_ready`].
+    /// The number of callers that wait for capacity.
     waiting_for_capacity: usize,
 }
 
@@ -114,15 +114,8 @@ impl SendQueue {
         let mut inner = lock(&self.inner);
 
         // An error returns the body, so that a waiting caller can try again without a copy.
-        if inner.closed {
-            return Err((SendError::Closed, body));
-        }
-        if kind > KIND_MAX {
-            return Err((SendError::ReservedKind { kind }, body));
-        }
-        let max = inner.body_bytes_max;
-        if body_bytes > max as usize {
-            return Err((SendError::TooLarge { body_bytes, max }, body));
+        if let Err(error) = inner.check(kind, body_bytes) {
+            return Err((error, body));
         }
 
         let bytes = HEADER_BYTES + body_bytes;
@@ -138,18 +131,43 @@ impl SendQueue {
             }
         }
 
-        inner.bytes += bytes;
-        inner.frames.push_back(QueuedFrame {
-            kind,
-            request_id,
-            body,
-            body_bytes,
-        });
-
-        let wake = inner.task.take();
-        drop(inner);
-        wake.wake();
+        enqueue(inner, kind, request_id, body);
         Ok(())
+    }
+
+    /// Queues a frame even if the queue is full. The caller must bound the number of such frames
+    /// with [`below_limits`](Self::below_limits).
+    pub(crate) fn push_beyond_limits(
+        &self,
+        kind: u8,
+        request_id: u64,
+        body: Body,
+    ) -> Result<(), SendError> {
+        let inner = lock(&self.inner);
+        inner.check(kind, body.len())?;
+        enqueue(inner, kind, request_id, body);
+        Ok(())
+    }
+
+    /// Waits until the queue is below its limits, or closed.
+    pub(crate) async fn below_limits(&self) {
+        let is_full = || {
+            let inner = lock(&self.inner);
+            !inner.closed && (inner.frames.len() >= self.frames_max || inner.bytes > self.bytes_max)
+        };
+        if !is_full() {
+            return;
+        }
+
+        let _waiting = Waiting::new(self);
+        loop {
+            // Created before the check, so that a notification between the two is not missed.
+            let drained = self.drained.notified();
+            if !is_full() {
+                return;
+            }
+            drained.await;
+        }
     }
 
     /// Whether frames wait to be sent.
@@ -234,7 +252,38 @@ impl SendQueue {
     }
 }
 
+/// Adds a frame, and wakes the connection's task after unlocking the queue.
+fn enqueue(mut inner: MutexGuard<'_, Inner>, kind: u8, request_id: u64, body: Body) {
+    let body_bytes = body.len();
+    inner.bytes += HEADER_BYTES + body_bytes;
+    inner.frames.push_back(QueuedFrame {
+        kind,
+        request_id,
+        body,
+        body_bytes,
+    });
+
+    let wake = inner.task.take();
+    drop(inner);
+    wake.wake();
+}
+
 impl Inner {
+    /// Checks that a frame can be sent on this connection.
+    fn check(&self, kind: u8, body_bytes: usize) -> Result<(), SendError> {
+        if self.closed {
+            return Err(SendError::Closed);
+        }
+        if kind > KIND_MAX {
+            return Err(SendError::ReservedKind { kind });
+        }
+        let max = self.body_bytes_max;
+        if body_bytes > max as usize {
+            return Err(SendError::TooLarge { body_bytes, max });
+        }
+        Ok(())
+    }
+
     fn drop_oldest(&mut self) {
         if let Some(frame) = self.frames.pop_front() {
             self.bytes -= HEADER_BYTES + frame.body_bytes;

@@ -237,3 +237,24 @@ async fn a_connection_that_closes_with_its_handshake_keeps_its_limit_and_version
     assert!(matches!(sent, Ok(()) | Err(SendError::Closed)), "{sent:?}");
     assert_eq!(link.version, 1);
 }
+
+#[test]
+fn requests_fail_when_the_runtime_of_the_connection_is_dropped() {
+    let other_runtime = tokio::runtime::Runtime::new().unwrap();
+    let listener = other_runtime.block_on(listen(1, patient_network()));
+    let runtime = tokio::runtime::Runtime::new().unwrap();
+    let client = runtime.block_on(Client::connect(&address(&listener), &dial(Role::Client)));
+    let client = client.unwrap();
+    let link = runtime.block_on(dial(Role::Client).connect(&address(&listener)));
+    let link = link.unwrap();
+
+    drop(runtime);
+
+    assert_eq!(link.receiver.close_reason(), Some(CloseReason::Local));
+    assert_eq!(client.close_reason(), Some(CloseReason::Local));
+    let error = other_runtime
+        .block_on(client.request(1, "late"))
+        .unwrap_err();
+    let not_sent = NotSent::Closed(CloseReason::Local);
+    assert_eq!(error, RequestError::NotSent(not_sent));
+}

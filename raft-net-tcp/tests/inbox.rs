@@ -1,8 +1,9 @@
 //! One queue for the frames of all connections.
 
-use raft_net_tcp::{Inbox, Link, NetworkConfig, Role};
+use futures_util::future::{join, join_all};
+use raft_net_tcp::{Client, Inbox, Link, NetworkConfig, Role};
 
-use crate::common::{address, dial, listen, soon};
+use crate::common::{address, dial, listen, patient_network, soon};
 
 async fn inbox_with(clients: usize) -> (Inbox, Vec<Link>) {
     let listener = listen(1, NetworkConfig::default()).await;
@@ -33,6 +34,7 @@ async fn each_connection_gets_its_own_replies_in_order() {
     while replied < 2 * FRAMES {
         for incoming in soon(inbox.recv_many()).await {
             assert_eq!(incoming.hello().role, Role::Client);
+            assert!(!incoming.security().tls);
             incoming.reply(2, incoming.frame.body.clone()).unwrap();
             replied += 1;
         }
@@ -56,4 +58,55 @@ async fn dropping_the_inbox_closes_its_connections() {
     drop(inbox);
     assert!(soon(links[0].receiver.recv()).await.is_err());
     assert!(unanswered[0].reply(2, "too late").is_err());
+}
+
+/// Both the requests and the replies are together larger than a send queue.
+#[tokio::test]
+async fn large_requests_and_replies_wait_for_capacity() {
+    static BLOB: [u8; 256 << 10] = [7; 256 << 10];
+    let listener = listen(1, patient_network()).await;
+    let client = Client::connect(&address(&listener), &dial(Role::Client)).await;
+    let client = client.unwrap();
+    let mut inbox = Inbox::new(listener);
+
+    let serve = async {
+        let mut requests = Vec::new();
+        while requests.len() < 64 {
+            requests.extend(inbox.recv_many().await);
+        }
+        for request in requests {
+            request.reply(2, &BLOB[..]).unwrap();
+        }
+    };
+    let ask = join_all((0..64).map(|_| client.request(1, &BLOB[..])));
+    let ((), responses) = soon(join(serve, ask)).await;
+
+    for response in responses {
+        assert_eq!(response.unwrap().body.len(), BLOB.len());
+    }
+}
+
+#[tokio::test]
+async fn a_client_that_does_not_read_is_paused_and_delays_no_other() {
+    static BLOB: [u8; 1 << 20] = [7; 1 << 20];
+    // Far more than the queues and the sockets hold.
+    const REPLIES: usize = 100;
+    let (mut inbox, mut links) = inbox_with(2).await;
+    links[0].sender.try_send(1, 1, "slow").unwrap();
+    let first = soon(inbox.recv_many()).await;
+    for _ in 0..REPLIES {
+        first[0].reply(2, &BLOB[..]).unwrap();
+    }
+
+    links[0].sender.try_send(1, 2, "slow").unwrap();
+    for id in 0..20 {
+        links[1].sender.try_send(1, id, "fast").unwrap();
+        let frames = soon(inbox.recv_many()).await;
+        assert!(frames.iter().all(|incoming| incoming.frame.body == "fast"));
+    }
+
+    for _ in 0..REPLIES {
+        soon(links[0].receiver.recv()).await.unwrap();
+    }
+    assert_eq!(soon(inbox.recv_many()).await[0].frame.body, "slow");
 }

@@ -445,7 +445,7 @@ async fn a_slow_handshake_delays_no_connection() {
     }
     assert!(!second.is_finished());
     release.send(()).unwrap();
-    soon(second).await.unwrap().unwrap();
+    let _ = soon(second).await.unwrap().unwrap();
     handshakes.shutdown_background();
 }
 
@@ -538,7 +538,7 @@ async fn other_protocols_do_not_disturb_the_listener() {
         assert!(read_to_end(&mut stream).await.is_empty());
     }
     until(|| listener.stats().refused >= 3).await;
-    pair(&mut listener, Role::Client).await;
+    let _ = pair(&mut listener, Role::Client).await;
 }
 
 /// One port serves HTTP and frames. The listener passes HTTP connections on without reading them.
@@ -571,7 +571,7 @@ async fn http_connections_are_handed_to_the_owner() {
     drop(served);
     assert_eq!(read_to_end(&mut browser).await, b"HTTP/1.1 200 OK");
 
-    pair(&mut listener, Role::Client).await;
+    let _ = pair(&mut listener, Role::Client).await;
     // These two are neither HTTP nor frames, so they are closed.
     assert!(read_to_end(&mut other).await.is_empty());
     assert!(read_to_end(&mut silent).await.is_empty());

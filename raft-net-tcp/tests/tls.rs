@@ -384,8 +384,8 @@ async fn connections_without_tls_are_refused_in_words() {
         "{reason}"
     );
     let web = client(home.path().join("web"));
-    connect(&listener, dial(Role::Client), web).await.unwrap();
-    soon(listener.accept()).await;
+    let _ = connect(&listener, dial(Role::Client), web).await.unwrap();
+    let _ = soon(listener.accept()).await;
 }
 
 /// While a cluster changes to TLS, a node uses it with each node that has it.
@@ -409,7 +409,7 @@ async fn a_cluster_can_change_to_tls() {
         assert_eq!((near.security.tls, far.security.tls), (tls, tls));
     }
     let mut listener = listen(migrating(&dir, 1)).await;
-    connect(&listener, peer(), Arc::new(Plain)).await.unwrap();
+    let _ = connect(&listener, peer(), Arc::new(Plain)).await.unwrap();
     assert!(!soon(listener.accept()).await.security.tls);
 
     // A wrong certificate is never a reason to go on without TLS.
@@ -634,7 +634,7 @@ async fn unfinished_handshakes_keep_nobody_out() {
         });
     }
     tokio::time::sleep(Duration::from_millis(100)).await;
-    connect(&listener, dial(Role::Client), client(ca.user("web")))
+    let _ = connect(&listener, dial(Role::Client), client(ca.user("web")))
         .await
         .unwrap();
     assert!(soon(listener.accept()).await.security.tls);

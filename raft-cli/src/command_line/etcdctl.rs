@@ -31,7 +31,10 @@ const EQUIVALENTS: &[(&str, &str)] = &[
     ("snapshot status", "use `snapshot verify`"),
     ("version", "use --version"),
     ("completion", "use `completions`"),
-    ("unlock", "use `lock NAME --lease ID --release`"),
+    ("unlock", RELEASE),
+    ("lock --unlock", RELEASE),
+    ("semaphore", "use `lock NAME --limit N`"),
+    ("sync", "use `import --sync`"),
     ("user delete", "use `user remove`"),
     ("user get", "use `user list`"),
     ("user grant-role", "use `user allow USER --role ROLE`"),
@@ -76,6 +79,7 @@ const EQUIVALENTS: &[(&str, &str)] = &[
     ("--dial-timeout", "use --timeout"),
 ];
 
+const RELEASE: &str = "use `lock NAME --lease ID --release`";
 const TLS: &str = "use --tls-dir with a directory that has ca.crt, tls.crt and tls.key";
 const TOKEN: &str = "use --token-file with a token from `user token`";
 
@@ -87,8 +91,14 @@ pub(super) fn suggest_equivalent(mut error: Error, words: &[OsString]) -> Error 
         ErrorKind::UnknownArgument => error.get(ContextKind::InvalidArg),
         _ => None,
     };
-    let Some(tip) = unknown.and_then(|unknown| equivalent(&unknown.to_string(), is_command, words))
-    else {
+    let Some(unknown) = unknown.map(ToString::to_string) else {
+        return error;
+    };
+    let Some(tip) = equivalent(&unknown, is_command, words) else {
+        // The parser would advise `-- --option`, which stores the option as a value, or runs it.
+        if unknown.starts_with("--") {
+            error.remove(ContextKind::Suggested);
+        }
         return error;
     };
 

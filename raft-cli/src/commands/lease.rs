@@ -30,6 +30,7 @@ pub(crate) enum LeaseCommand {
         ttl: Duration,
     },
     /// Renew a lease once, and print its time to live
+    #[command(alias = "renew")]
     KeepAlive {
         /// Lease id, as printed by `lease grant` or after the last slash of a lock's key
         #[arg(value_parser = lease_id)]

@@ -95,7 +95,7 @@ pub(super) async fn put(context: &mut Context, args: PutArgs) -> Outcome {
         None => None,
     };
     if let Some(lease) = lease.as_ref().map(Lease::id).or(args.lease) {
-        put = put.lease(lease);
+        put = put.lease_id(lease);
     }
 
     match put.await {

@@ -1,7 +1,5 @@
 //! A node of a replicated counter. README.md says how to run it.
 
-mod storage;
-
 use std::collections::HashMap;
 use std::hash::{BuildHasher, RandomState};
 use std::path::{Path, PathBuf};
@@ -9,13 +7,12 @@ use std::time::{Duration, Instant};
 
 use postcard::{from_bytes, to_stdvec};
 use raft_core::*;
+use raft_log::storage::LogStorage;
 use raft_net_tcp::{
     AdmitAll, Dial, Inbox, Incoming, Listener, Local, NetworkConfig, Overflow, Peer,
     ProcessIdentity, Role, Versions,
 };
 use tokio::time::timeout;
-
-use storage::LogStorage;
 
 type Result<T> = std::result::Result<T, Box<dyn std::error::Error>>;
 /// The members of the cluster, with their addresses.
@@ -59,7 +56,10 @@ async fn main() -> Result<()> {
         return Err(std::fs::read_to_string(fork_file)?.into());
     }
 
-    let (mut storage, incarnation) = LogStorage::open(Path::new(&dir))?;
+    let mut options = raft_log::Options::new("counter");
+    // Far less than the default, because the commands of a counter are tiny.
+    options.segment_bytes = 1 << 20;
+    let (mut storage, incarnation) = LogStorage::open(&dir, options)?;
     let member = MemberId { node, incarnation };
     println!("{member}");
     if members.is_empty() {
@@ -237,6 +237,7 @@ impl Node {
 /// Sends a reply, if a client of this node waits for one.
 fn reply(request: Option<Incoming>, text: impl ToString) {
     if let Some(request) = request {
+        // The client may have left.
         let _ = request.reply(TEXT, text.to_string());
     }
 }

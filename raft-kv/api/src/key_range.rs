@@ -22,14 +22,27 @@ pub enum KeyRange {
     Range(Bytes, Option<Bytes>),
 }
 
-impl<K: Into<Bytes>> From<K> for KeyRange {
+impl<K: AsRef<[u8]>> From<K> for KeyRange {
     /// The range with only this key.
     fn from(key: K) -> Self {
-        Self::Key(key.into())
+        Self::Key(Bytes::copy_from_slice(key.as_ref()))
     }
 }
 
 impl KeyRange {
+    /// All keys that begin with `prefix`.
+    #[must_use]
+    pub fn prefix(prefix: impl AsRef<[u8]>) -> Self {
+        Self::Prefix(Bytes::copy_from_slice(prefix.as_ref()))
+    }
+
+    /// All keys from `from` (inclusive) to `to` (exclusive).
+    #[must_use]
+    pub fn between(from: impl AsRef<[u8]>, to: impl AsRef<[u8]>) -> Self {
+        let to = Bytes::copy_from_slice(to.as_ref());
+        Self::Range(Bytes::copy_from_slice(from.as_ref()), Some(to))
+    }
+
     /// Whether a key is in the range.
     #[must_use]
     pub fn contains(&self, key: &[u8]) -> bool {

@@ -34,7 +34,7 @@ pub(crate) async fn run_once(
         Err(other) => return Err(other.into()),
     };
     // Another machine has run the job while this one waited for the lock.
-    if client.get(done.clone()).await?.kv.is_some() {
+    if client.get(&done).await?.kv.is_some() {
         lock.release().await?;
         return Ok(false);
     }
@@ -67,11 +67,14 @@ async fn main() -> Result<(), Box<dyn Error + Send + Sync>> {
         println!("the report of minute {minute} is written, with token {token}");
         tokio::time::sleep(Duration::from_secs(3)).await;
     });
-    if ran.await? {
+    let ran = ran.await;
+    // After an error, the lock was dropped. This waits until it is released.
+    client.close().await;
+
+    if ran? {
         println!("done");
     } else {
         println!("another did it");
     }
-    client.close().await;
     Ok(())
 }

@@ -20,10 +20,10 @@ pub(crate) type Settings = BTreeMap<Bytes, Bytes>;
 /// dropped.
 pub(crate) async fn follow(
     client: Client,
-    prefix: &'static str,
+    prefix: &str,
     settings: watch::Sender<Settings>,
 ) -> Result<(), Box<dyn Error + Send + Sync>> {
-    let keys = KeyRange::Prefix(Bytes::from_static(prefix.as_bytes()));
+    let keys = KeyRange::prefix(prefix);
     'read_again: loop {
         let listed = match client.range(keys.clone()).await {
             Ok(listed) => listed,

@@ -4,9 +4,10 @@ use std::fmt;
 use std::time::Duration;
 
 use raft_kv_api::Kv;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout_at};
 
 use crate::machine::{Ask, End, ReadsAndWatches};
+use crate::releases::Releases;
 use crate::{Cause, ConnectError, Options};
 
 /// A client of a raft-kv cluster.
@@ -37,6 +38,7 @@ use crate::{Cause, ConnectError, Options};
 #[derive(Clone)]
 pub struct Client {
     pub(crate) inner: raft_node_client::Client<Kv, ReadsAndWatches>,
+    pub(crate) releases: Releases,
 }
 
 impl Client {
@@ -56,21 +58,32 @@ impl Client {
         E: Into<String>,
     {
         let inner = raft_node_client::Client::connect(endpoints, options)?;
-        Ok(Client { inner })
+        Ok(Client::new(inner))
+    }
+
+    pub(crate) fn new(inner: raft_node_client::Client<Kv, ReadsAndWatches>) -> Client {
+        Client {
+            inner,
+            releases: Releases::default(),
+        }
     }
 
     /// Returns a client with a different timeout for each request. It shares the connections.
     #[must_use]
     pub fn timeout(&self, timeout: Duration) -> Client {
-        let inner = self.inner.timeout(timeout);
-        Client { inner }
+        Client {
+            inner: self.inner.timeout(timeout),
+            releases: self.releases.clone(),
+        }
     }
 
     /// Returns a client whose requests all have this deadline. It shares the connections.
     #[must_use]
     pub fn until(&self, deadline: Instant) -> Client {
-        let inner = self.inner.until(deadline);
-        Client { inner }
+        Client {
+            inner: self.inner.until(deadline),
+            releases: self.releases.clone(),
+        }
     }
 
     /// The endpoints that were given to the client.
@@ -95,10 +108,16 @@ impl Client {
         self.inner.known_addresses()
     }
 
-    /// Ends the session of this client, unless it has open requests. This is optional: the cluster
-    /// discards unused sessions after some time. Waits for at most the client's timeout.
+    /// Waits until the locks and leases that were dropped are released, and then ends the session
+    /// of this client, unless it has open requests. Takes at most the client's timeout.
+    ///
+    /// Call this before the application exits. Otherwise a lock that was just dropped may stay held
+    /// until its lease expires. Locks and leases that have not been dropped are not affected.
     pub async fn close(&self) {
-        self.inner.close().await;
+        let deadline = self.deadline();
+        // After a timeout, the leases expire.
+        let _ = timeout_at(deadline, self.releases.ended()).await;
+        self.inner.until(deadline).close().await;
     }
 
     pub(crate) fn ask(&self, ask: Ask) -> impl Future<Output = End> {
@@ -112,8 +131,10 @@ impl Client {
 
     /// Returns a client for tasks that continue after the deadline of this one.
     pub(crate) fn lasting(&self) -> Client {
-        let inner = self.inner.lasting();
-        Client { inner }
+        Client {
+            inner: self.inner.lasting(),
+            releases: self.releases.clone(),
+        }
     }
 }
 

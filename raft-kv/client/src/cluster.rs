@@ -122,6 +122,7 @@ pub async fn backup_first(client: &Client) -> Result<BackupStream, BackupFailure
 ///
 /// The node discards the backup if no chunk is requested for 30 seconds.
 #[derive(Debug)]
+#[must_use = "the backup ends as soon as the stream is dropped"]
 pub struct BackupStream {
     chunks: Steps<Download, Result<Option<Bytes>, BackupFailure>>,
     address: String,

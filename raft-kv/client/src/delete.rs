@@ -1,6 +1,5 @@
 //! Deletes keys.
 
-use bytes::Bytes;
 use raft_kv_api::{
     self as api, CommandReply, Condition, DELETED_MAX, Header, KeyRange, KeyValue, Operation,
     Refusal, RequestError, Revision,
@@ -31,6 +30,7 @@ pub struct Deleted {
 }
 
 /// A request to delete keys; `.await` sends it. See [`Client::delete`].
+#[derive(Debug)]
 #[must_use = "it is sent by .await"]
 pub struct Delete {
     client: Client,
@@ -47,7 +47,7 @@ impl Delete {
     }
 
     /// Requires that `key` was last changed at this revision; 0 requires that it does not exist.
-    pub fn if_revision(self, key: impl Into<Bytes>, revision: Revision) -> Delete {
+    pub fn if_revision(self, key: impl AsRef<[u8]>, revision: Revision) -> Delete {
         self.only_if(Condition::mod_revision(key, revision))
     }
 
@@ -138,7 +138,7 @@ impl Client {
             return Ok(0);
         };
         // The last key is left for the next part.
-        let part = KeyRange::Range(first.key.clone(), Some(last.key.clone()));
+        let part = KeyRange::between(&first.key, &last.key);
         Ok(self.delete(part).await?.count)
     }
 }

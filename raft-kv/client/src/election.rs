@@ -15,6 +15,7 @@ use crate::api::{Event, KeyValue};
 
 /// A stream of the successive leaders of an election. See [`Client::observe`].
 #[derive(Debug)]
+#[must_use = "an observer does nothing until it is polled"]
 pub struct Observer {
     leaders: Steps<Election, Result<Option<KeyValue>, WatchError>>,
     /// Whether it has ended as a `Stream`.
@@ -122,17 +123,16 @@ impl Client {
     /// # Ok(())
     /// # }
     /// ```
-    pub fn campaign(&self, name: impl Into<Bytes>, value: impl Into<Bytes>) -> Acquire {
+    pub fn campaign(&self, name: impl AsRef<[u8]>, value: impl Into<Bytes>) -> Acquire {
         self.lock(name).value(value)
     }
 
     /// Observes a leader election without becoming a candidate.
-    #[must_use]
-    pub fn observe(&self, name: impl Into<Bytes>) -> Observer {
+    pub fn observe(&self, name: impl AsRef<[u8]>) -> Observer {
         let election = Election {
             // The observation continues after the deadline of the caller.
             client: self.lasting(),
-            name: name.into(),
+            name: Bytes::copy_from_slice(name.as_ref()),
             watch: None,
             queue: BTreeMap::new(),
             last: None,

@@ -28,7 +28,7 @@ pub type EndpointState = raft_node_client::EndpointState<KvError>;
 /// ```
 /// use raft_kv_client::{Client, Error};
 ///
-/// async fn rename(client: &Client, old: &'static str, new: &'static str) -> Result<(), Error> {
+/// async fn rename(client: &Client, old: &str, new: &str) -> Result<(), Error> {
 ///     if let Some(found) = client.get(old).await?.kv {
 ///         client.put(new, found.value).await?;
 ///     }

@@ -18,6 +18,7 @@ pub struct Found {
 }
 
 /// A request to read a key; `.await` sends it. See [`Client::get`].
+#[derive(Debug)]
 #[must_use = "it is sent by .await"]
 pub struct Get {
     client: Client,
@@ -62,10 +63,10 @@ into_future!(Get::send -> Found, ReadError);
 
 impl Client {
     /// Reads a key.
-    pub fn get(&self, key: impl Into<Bytes>) -> Get {
+    pub fn get(&self, key: impl AsRef<[u8]>) -> Get {
         Get {
             client: self.clone(),
-            key: key.into(),
+            key: Bytes::copy_from_slice(key.as_ref()),
             stale: false,
             revision: 0,
         }

@@ -23,6 +23,7 @@ use super::machine::{Ask, End, Read};
 use super::read::{ReadError, refused};
 use super::write::{WriteError, WriteRefusal, unexpected_reply, write};
 use super::{Cause, Failure};
+use crate::releases::Release;
 use crate::system::boottime;
 
 /// The clocks of the client and the leader may differ by one part in this number.
@@ -59,7 +60,7 @@ pub struct Revoked {
 }
 
 /// A lease that the client keeps alive, with three renewals per time to live (TTL). Dropping it
-/// revokes the lease in the background.
+/// revokes the lease in the background, and [`Client::close`] waits for that.
 ///
 /// ```no_run
 /// use std::time::Duration;
@@ -67,25 +68,36 @@ pub struct Revoked {
 ///
 /// # async fn example(client: Client) -> Result<(), Box<dyn std::error::Error>> {
 /// let lease = client.grant(Duration::from_secs(10)).await?;
-/// client.put("workers/7", "10.0.0.7:80").lease(lease.id()).await?;
+/// client.put("workers/7", "10.0.0.7:80").lease(&lease).await?;
 /// lease.lost().await;
 /// println!("the lease has ended, so the key may be deleted");
 /// # Ok(())
 /// # }
 /// ```
 #[derive(Debug)]
+#[must_use = "the lease is revoked as soon as it is dropped, also by `let _ =`; bind it to a name"]
 pub struct Lease {
     id: LeaseId,
     ttl: Duration,
     client: Client,
     clock: Arc<LeaseClock>,
-    /// Sending a value leaves the lease as it is. Dropping the sender revokes it. None if this is
-    /// only a [share](Lease::share) of the lease.
-    leave: Option<oneshot::Sender<()>>,
+    /// Tells the task that renews the lease to revoke it. Dropping the sender only stops the
+    /// renewals. None if this is only a [share](Lease::share) of the lease.
+    revoke: Option<oneshot::Sender<Release>>,
+}
+
+impl Drop for Lease {
+    fn drop(&mut self) {
+        if let Some(revoke) = self.revoke.take() {
+            // The renewal task may have ended with the lease.
+            let _ = revoke.send(self.client.releases.begin());
+        }
+    }
 }
 
 impl Lease {
-    /// The id of the lease.
+    /// The id of the lease. It is only of use while this `Lease` is not dropped. To keep the lease
+    /// without it, call [`into_id`](Lease::into_id).
     #[must_use]
     pub fn id(&self) -> LeaseId {
         self.id
@@ -137,7 +149,17 @@ impl Lease {
         self.stop_renewing();
         // First, so that the locks that share the lease are lost before others can get them.
         self.clock.end();
-        self.client.revoke(self.id).await
+
+        // In a task, so that a caller who stops waiting does not leave the lease until it expires.
+        let release = self.client.releases.begin();
+        let revoked = tokio::spawn(async move {
+            let _release = release;
+            self.client.revoke(self.id).await
+        });
+        // The task fails only if the runtime shuts down.
+        revoked
+            .await
+            .unwrap_or_else(|_| Err(WriteError::Unknown(Cause::Closed.into())))
     }
 
     /// Stops renewing the lease, without revoking it. It expires after its time to live, unless
@@ -148,10 +170,7 @@ impl Lease {
     }
 
     fn stop_renewing(&mut self) {
-        if let Some(leave) = self.leave.take() {
-            // The renewal task may have ended with the lease.
-            let _ = leave.send(());
-        }
+        self.revoke = None;
     }
 
     /// Another handle to the lease, which does not keep it alive.
@@ -161,12 +180,13 @@ impl Lease {
             ttl: self.ttl,
             client: self.client.clone(),
             clock: self.clock.clone(),
-            leave: None,
+            revoke: None,
         }
     }
 
     /// Marks the lease as lost and revokes it.
     pub(super) async fn end_and_revoke(&self) {
+        let _release = self.client.releases.begin();
         self.clock.end();
         // If this fails, the lease expires, because it is no longer renewed.
         let _ = self.client.revoke(self.id).await;
@@ -175,6 +195,7 @@ impl Lease {
     /// Revokes the lease within this time, or lets it expire. Returns the failure if no node
     /// answered.
     pub(super) async fn give_up(mut self, within: Duration) -> Option<Failure> {
+        let _release = self.client.releases.begin();
         self.stop_renewing();
         match self.client.timeout(within).revoke(self.id).await {
             Err(WriteError::NotApplied(failure) | WriteError::Unknown(failure)) => {
@@ -274,10 +295,10 @@ async fn renew_until_dropped(
     ttl: Duration,
     clock: Arc<LeaseClock>,
     mut requested_at: Duration,
-    mut leave: oneshot::Receiver<()>,
+    mut revoke: oneshot::Receiver<Release>,
 ) {
     let third = ttl / 3;
-    loop {
+    let _release = loop {
         let pause = (requested_at + third).saturating_sub(boottime());
         let kept = async {
             // The next renewal may be days away, and the lease ends with its cluster.
@@ -289,33 +310,28 @@ async fn renew_until_dropped(
         };
 
         let kept = tokio::select! {
-            left = &mut leave => match left {
-                Ok(()) => return,
-                // The `Lease` was dropped.
-                Err(_) => break,
+            release = &mut revoke => match release {
+                Ok(release) => break release,
+                // The holder revokes the lease by itself, or leaves it as it is.
+                Err(_) => return,
             },
             kept = kept => kept,
         };
 
-        match kept {
-            Ok(ttl) => {
-                // The lease counted as lost before this reply. It stays lost, because the caller
-                // may have acted on that.
-                if !clock.extend(requested_at + less_margin(ttl)) {
-                    break;
-                }
-            }
+        let is_lost = match kept {
+            // If the lease counted as lost before this reply, it stays lost, because the caller
+            // may have acted on that.
+            Ok(ttl) => !clock.extend(requested_at + less_margin(ttl)),
             Err(LeaseError::Ended) => return clock.end(),
             // The lease has ended with its cluster.
-            Err(LeaseError::Unavailable(failure)) if failure.cause == Cause::OtherCluster => break,
-            Err(LeaseError::Refused(_) | LeaseError::Unavailable(_)) => {
-                // As long as the lease lives, the next renewal may succeed.
-                if clock.remaining().is_zero() {
-                    break;
-                }
-            }
+            Err(LeaseError::Unavailable(failure)) if failure.cause == Cause::OtherCluster => true,
+            // As long as the lease lives, the next renewal may succeed.
+            Err(LeaseError::Refused(_) | LeaseError::Unavailable(_)) => clock.remaining().is_zero(),
+        };
+        if is_lost {
+            break client.releases.begin();
         }
-    }
+    };
 
     // The holder has dropped or lost the lease. Revoke it, so that other clients need not wait
     // until it expires. Before that, the locks that share it are lost.
@@ -368,7 +384,7 @@ impl Client {
         }
 
         let clock = Arc::new(LeaseClock::new(requested_at + less_margin(ttl)));
-        let (leave, left) = oneshot::channel();
+        let (revoke, revoke_receiver) = oneshot::channel();
         // The renewals continue after the deadline of the caller.
         let client = self.lasting();
         tokio::spawn(renew_until_dropped(
@@ -377,7 +393,7 @@ impl Client {
             ttl,
             clock.clone(),
             requested_at,
-            left,
+            revoke_receiver,
         ));
 
         Ok(Lease {
@@ -385,7 +401,7 @@ impl Client {
             ttl,
             client,
             clock,
-            leave: Some(leave),
+            revoke: Some(revoke),
         })
     }
 

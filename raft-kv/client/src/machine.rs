@@ -27,7 +27,7 @@ impl Extension<Kv> for ReadsAndWatches {
 }
 
 /// A request to the store that needs no log entry.
-#[derive(Clone)]
+#[derive(Clone, Debug)]
 pub enum Read {
     /// Read keys.
     Query(Query),

@@ -5,9 +5,9 @@ use raft_kv_api::{
     self as api, CommandReply, Condition, Header, KeyValue, LeaseId, Operation, PutReply, Revision,
 };
 
-use super::Client;
 use super::lock::Lock;
 use super::write::{WriteError, into_future, unexpected_reply, write};
+use super::{Client, Lease};
 
 /// The result of a put.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -22,6 +22,7 @@ pub struct Written {
 }
 
 /// A request to set a key; `.await` sends it. See [`Client::put`].
+#[derive(Debug)]
 #[must_use = "it is sent by .await"]
 pub struct Put {
     client: Client,
@@ -66,8 +67,15 @@ impl Put {
         self.only_if(lock.condition())
     }
 
-    /// Binds the key to a lease. The key is deleted when the lease expires or is revoked.
-    pub fn lease(mut self, lease: LeaseId) -> Put {
+    /// Binds the key to a lease. The key is deleted when the lease expires, is revoked or is
+    /// dropped.
+    pub fn lease(self, lease: &Lease) -> Put {
+        self.lease_id(lease.id())
+    }
+
+    /// Like [`lease`](Put::lease), but for a lease without a [`Lease`] in this process, such as a
+    /// lease that another process renews.
+    pub fn lease_id(mut self, lease: LeaseId) -> Put {
         self.put.lease = lease;
         self
     }
@@ -106,7 +114,10 @@ into_future!(Put::send -> Written, WriteError);
 impl Client {
     /// Sets a key. Without [`Put::lease`] or [`Put::keep_lease`], this removes the key's lease, so
     /// the key no longer expires.
-    pub fn put(&self, key: impl Into<Bytes>, value: impl Into<Bytes>) -> Put {
+    ///
+    /// The key can be borrowed. The value is taken over without a copy, so pass a `String`, a
+    /// `Vec<u8>`, a [`Bytes`] or a literal.
+    pub fn put(&self, key: impl AsRef<[u8]>, value: impl Into<Bytes>) -> Put {
         Put {
             client: self.clone(),
             put: api::Put::new(key, value),
@@ -119,7 +130,7 @@ impl Client {
     #[doc(alias = "CAS")]
     pub fn compare_and_swap(
         &self,
-        key: impl Into<Bytes>,
+        key: impl AsRef<[u8]>,
         old: impl Into<Bytes>,
         new: impl Into<Bytes>,
     ) -> Put {

@@ -38,6 +38,7 @@ impl Listed {
 }
 
 /// A request to read a range of keys; `.await` sends it. See [`Client::range`].
+#[derive(Debug)]
 #[must_use = "it is sent by .await"]
 pub struct Range {
     client: Client,
@@ -129,7 +130,7 @@ impl Range {
     /// ```no_run
     /// # use raft_kv_client::{Client, ReadError, api::KeyRange};
     /// # async fn example(client: Client) -> Result<(), ReadError> {
-    /// let mut next = Some(client.range(KeyRange::Prefix("todo/".into())));
+    /// let mut next = Some(client.range(KeyRange::prefix("todo/")));
     /// while let Some(range) = next {
     ///     let (page, rest) = range.first_page().await?;
     ///     println!("{:?}", page.kvs);

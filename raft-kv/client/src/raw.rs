@@ -43,7 +43,7 @@ pub fn in_process<E: Into<String>>(
     options: Options,
 ) -> Result<Client, ConnectError> {
     let inner = raft_node_client::Client::in_process(node, transport, endpoints, options)?;
-    Ok(Client { inner })
+    Ok(Client::new(inner))
 }
 
 /// Returns a client for tasks that continue after the deadline of this one. It has a time limit for

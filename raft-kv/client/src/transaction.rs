@@ -6,10 +6,10 @@ use raft_kv_api::{
     Query, Relation, Revision, Step, StepReply, TransactionReply,
 };
 
-use super::Client;
 use super::lock::Lock;
 use super::read::{ReadError, read};
 use super::write::{WriteError, WriteRefusal, into_future, unexpected_reply, write};
+use super::{Client, Lease};
 
 /// The result of a transaction.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -56,6 +56,7 @@ pub struct Transacted {
 /// # Ok(())
 /// # }
 /// ```
+#[derive(Debug)]
 #[must_use = "it is sent by .await"]
 pub struct Transaction {
     client: Client,
@@ -70,22 +71,22 @@ impl Transaction {
     }
 
     /// Requires that a key does not exist.
-    pub fn if_absent(self, key: impl Into<Bytes>) -> Transaction {
+    pub fn if_absent(self, key: impl AsRef<[u8]>) -> Transaction {
         self.only_if(Condition::absent(key))
     }
 
     /// Requires that a key exists.
-    pub fn if_exists(self, key: impl Into<Bytes>) -> Transaction {
+    pub fn if_exists(self, key: impl AsRef<[u8]>) -> Transaction {
         self.only_if(Condition::exists(key))
     }
 
     /// Requires that a key was last changed at this revision; 0 requires that it does not exist.
-    pub fn if_revision(self, key: impl Into<Bytes>, revision: Revision) -> Transaction {
+    pub fn if_revision(self, key: impl AsRef<[u8]>, revision: Revision) -> Transaction {
         self.only_if(Condition::mod_revision(key, revision))
     }
 
     /// Requires that a key has this value.
-    pub fn if_value(self, key: impl Into<Bytes>, value: impl Into<Bytes>) -> Transaction {
+    pub fn if_value(self, key: impl AsRef<[u8]>, value: impl Into<Bytes>) -> Transaction {
         self.only_if(Condition::value(key, value))
     }
 
@@ -95,7 +96,7 @@ impl Transaction {
     }
 
     /// Requires a relation between a field of a key and a value.
-    pub fn compare(self, key: impl Into<Bytes>, relation: Relation, field: Field) -> Transaction {
+    pub fn compare(self, key: impl AsRef<[u8]>, relation: Relation, field: Field) -> Transaction {
         self.only_if(Condition::new(key, relation, field))
     }
 
@@ -107,18 +108,29 @@ impl Transaction {
     }
 
     /// Sets a key if all conditions are true.
-    pub fn then_put(self, key: impl Into<Bytes>, value: impl Into<Bytes>) -> Transaction {
-        self.then(put(key.into(), value.into(), 0))
+    pub fn then_put(self, key: impl AsRef<[u8]>, value: impl Into<Bytes>) -> Transaction {
+        self.then(put(key.as_ref(), value.into(), 0))
     }
 
     /// Sets a key that is bound to a lease, if all conditions are true.
     pub fn then_put_with_lease(
         self,
-        key: impl Into<Bytes>,
+        key: impl AsRef<[u8]>,
+        value: impl Into<Bytes>,
+        lease: &Lease,
+    ) -> Transaction {
+        self.then_put_with_lease_id(key, value, lease.id())
+    }
+
+    /// Like [`then_put_with_lease`](Transaction::then_put_with_lease), but for a lease without a
+    /// [`Lease`] in this process.
+    pub fn then_put_with_lease_id(
+        self,
+        key: impl AsRef<[u8]>,
         value: impl Into<Bytes>,
         lease: LeaseId,
     ) -> Transaction {
-        self.then(put(key.into(), value.into(), lease))
+        self.then(put(key.as_ref(), value.into(), lease))
     }
 
     /// Deletes keys if all conditions are true.
@@ -138,8 +150,8 @@ impl Transaction {
     }
 
     /// Sets a key if a condition is false.
-    pub fn otherwise_put(self, key: impl Into<Bytes>, value: impl Into<Bytes>) -> Transaction {
-        self.otherwise(put(key.into(), value.into(), 0))
+    pub fn otherwise_put(self, key: impl AsRef<[u8]>, value: impl Into<Bytes>) -> Transaction {
+        self.otherwise(put(key.as_ref(), value.into(), 0))
     }
 
     /// Deletes keys if a condition is false.
@@ -220,7 +232,7 @@ fn forget_revisions_after(newest: Revision, steps: &mut [StepReply]) {
     }
 }
 
-fn put(key: Bytes, value: Bytes, lease: LeaseId) -> Step {
+fn put(key: &[u8], value: Bytes, lease: LeaseId) -> Step {
     Step::Put(Put {
         lease,
         ..Put::new(key, value)

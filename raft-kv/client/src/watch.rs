@@ -67,6 +67,7 @@ pub struct Update {
 }
 
 /// A request to watch keys; `.await` starts it. See [`Client::watch`].
+#[derive(Debug)]
 #[must_use = "it begins by .await"]
 pub struct BeginWatch {
     client: Client,
@@ -165,7 +166,7 @@ into_future!(BeginWatch::begin -> Watch, WatchError);
 ///
 /// # async fn example(client: Client) -> Result<(), Box<dyn std::error::Error>> {
 /// // Read the current keys, then watch for later changes.
-/// let keys = KeyRange::Prefix("config/".into());
+/// let keys = KeyRange::prefix("config/");
 /// let listed = client.range(keys.clone()).await?;
 /// let mut watch = client.watch(keys).from(listed.header.revision + 1).await?;
 /// loop {
@@ -181,6 +182,7 @@ into_future!(BeginWatch::begin -> Watch, WatchError);
 /// # }
 /// ```
 #[derive(Debug)]
+#[must_use = "the watch ends as soon as it is dropped"]
 pub struct Watch {
     client: Client,
     key: WatchKey,

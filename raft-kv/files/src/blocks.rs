@@ -27,7 +27,8 @@ use std::sync::{Arc, OnceLock};
 
 use bytes::Buf;
 use crc32c::{crc32c, crc32c_append};
-use raft_log::{FileHandle, Files, FlippedBit, find_flipped_bit};
+use raft_log::salvage::{FlippedBit, find_flipped_bit};
+use raft_log::{FileHandle, Files};
 use raft_node_disk::lacks_resources;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize, Serializer};

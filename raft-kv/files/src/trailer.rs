@@ -33,7 +33,7 @@ use bytes::{Buf, BufMut};
 use crc32c::{crc32c, crc32c_append};
 use raft_core::LogId;
 use raft_kv_store::{ItemId, ItemIds, SNAPSHOT_TRAILER_MAGIC as MAGIC};
-use raft_log::{CombinedSnapshot, SNAPSHOT_BLOCK_BYTES as BLOCK_BYTES};
+use raft_log::salvage::{CombinedSnapshot, SNAPSHOT_BLOCK_BYTES as BLOCK_BYTES};
 use raft_node_machine::wire::{self, SnapshotHead};
 
 use crate::StoreImage;

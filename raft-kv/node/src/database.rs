@@ -69,6 +69,7 @@ fn start_any(config: NodeConfig, host: Arc<Host>, validator: Validator) -> Start
 /// expires, after 10 s by default. Retries are safe: a command is applied at most once.
 ///
 /// [`control`](Self::control) provides administration, such as membership changes.
+#[must_use = "the node stops as soon as its last handle is dropped"]
 pub struct DatabaseHandle<D> {
     handle: Handle<Service>,
     reads: Arc<Semaphore>,
@@ -90,6 +91,10 @@ impl<D: Database> DatabaseHandle<D> {
     /// Starts this node, and waits until the cluster is [ready](Self::ready). If the future is
     /// dropped, the node stops. See [`start_without_waiting`](Self::start_without_waiting) for
     /// `open`.
+    ///
+    /// A node whose start was cancelled stops in the background, and holds its directory until
+    /// then. For a timeout, use [`start_without_waiting`](Self::start_without_waiting) and
+    /// [`ready`](Self::ready) instead, so that you can wait for [`ended`](Self::ended).
     ///
     /// # Errors
     /// The node cannot start, see [`StartError`].
@@ -147,7 +152,6 @@ impl<D: Database> DatabaseHandle<D> {
     }
 
     /// Returns a handle with this timeout for each request, including its retries.
-    #[must_use]
     pub fn timeout(&self, timeout: Duration) -> Self {
         Self {
             handle: self.handle.timeout(timeout),
@@ -162,7 +166,6 @@ impl<D: Database> DatabaseHandle<D> {
     /// If this node is not the leader in `term`, they fail with [`NodeError::NotLeader`]. A request
     /// that is already in the log when the node loses its leadership fails with
     /// [`NodeError::Unknown`].
-    #[must_use]
     pub fn as_leader(&self, term: Term) -> Self {
         Self {
             handle: self.handle.as_leader(term),

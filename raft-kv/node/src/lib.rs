@@ -43,6 +43,7 @@
 //! - `http`: the web UI, health checks and metrics on the port of a node.
 //! - `testing`: a cluster for your application's tests, in the module `testing`.
 //! - `tls`: TLS for all connections, see [`NodeConfig::tls_dir`].
+#![warn(missing_debug_implementations)]
 
 #[cfg(any(feature = "memory", feature = "database"))]
 mod common;
@@ -128,8 +129,45 @@ struct Readme;
 
 /// From a first program through tests and upgrades to recovery.
 ///
-/// This is `raft-kv/node/GUIDE.md` in the repository. Its links to other files work only there.
+// These definitions replace the links of GUIDE.md, which lead to files in the repository.
+/// [README.md]: crate
+/// [README.md#replicate-a-database]: crate
+/// [docs/addresses.md]: #other-documents
+/// [docs/compatibility.md#what-to-upgrade-first]: #other-documents
+/// [docs/databases.md#async-engines]: #other-documents
+/// [docs/databases.md#import-and-disaster-recovery-after-quorum-loss]: #other-documents
+/// [docs/guarantees.md#durability-and-data-corruption]: #other-documents
+/// [docs/operations/backups.md#restore-a-backup]: #other-documents
+/// [docs/operations/members.md]: #other-documents
+/// [docs/operations/monitoring.md]: #other-documents
+/// [docs/operations/recovery.md#disaster-recovery-after-quorum-loss]: #other-documents
+/// [docs/operations/tls.md#enable-mutual-tls-mtls]: #other-documents
+/// [docs/operations/troubleshooting.md#replica-divergence]: #other-documents
+/// [examples/job_queue.rs]: #other-documents
+/// [examples/shared_state.rs]: #other-documents
+/// [machine/src/state/mod.rs]: crate::State
+/// [raft-cli/README.md]: #other-documents
+/// [sim/README.md]: #other-documents
 ///
 #[cfg(any(doc, doctest))]
 #[doc = include_str!("../GUIDE.md")]
+///
+/// # Other documents
+///
+/// Some links on this page refer to these files in the repository:
+///
+/// - `docs/addresses.md`
+/// - `docs/compatibility.md`
+/// - `docs/databases.md`
+/// - `docs/guarantees.md`
+/// - `docs/operations/backups.md`
+/// - `docs/operations/members.md`
+/// - `docs/operations/monitoring.md`
+/// - `docs/operations/recovery.md`
+/// - `docs/operations/tls.md`
+/// - `docs/operations/troubleshooting.md`
+/// - `raft-cli/README.md`
+/// - `raft-kv/node/examples/job_queue.rs`
+/// - `raft-kv/node/examples/shared_state.rs`
+/// - `raft-kv/sim/README.md`
 pub mod guide {}

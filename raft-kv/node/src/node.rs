@@ -29,6 +29,7 @@ use crate::common::common_methods;
 /// at most once.
 ///
 /// [`control`](Self::control) provides administration, such as membership changes.
+#[must_use = "the node stops as soon as its last handle is dropped"]
 pub struct NodeHandle<M> {
     handle: Handle<AnyService>,
     machine: PhantomData<fn(&M)>,
@@ -38,6 +39,10 @@ impl<M: StateMachine<Output = Encoded>> NodeHandle<M> {
     /// Starts this node, and waits until the cluster is [ready](Self::ready). If the future is
     /// dropped, the node stops. See [`start_without_waiting`](Self::start_without_waiting) for
     /// `machine`.
+    ///
+    /// A node whose start was cancelled stops in the background, and holds its directory until
+    /// then. For a timeout, use [`start_without_waiting`](Self::start_without_waiting) and
+    /// [`ready`](Self::ready) instead, so that you can wait for [`ended`](Self::ended).
     ///
     /// # Errors
     /// The node cannot start, see [`StartError`].
@@ -90,7 +95,6 @@ impl<M> NodeHandle<M> {
 
 impl<M: StateMachine> NodeHandle<M> {
     /// Returns a handle with this timeout for each request, including its retries.
-    #[must_use]
     pub fn timeout(&self, timeout: Duration) -> Self {
         Self::of(self.handle.timeout(timeout))
     }
@@ -102,7 +106,6 @@ impl<M: StateMachine> NodeHandle<M> {
     /// If this node is not the leader in `term`, they fail with [`NodeError::NotLeader`]. A request
     /// that is already in the log when the node loses its leadership fails with
     /// [`NodeError::Unknown`].
-    #[must_use]
     pub fn as_leader(&self, term: Term) -> Self {
         Self::of(self.handle.as_leader(term))
     }

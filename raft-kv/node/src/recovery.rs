@@ -4,8 +4,8 @@
 //! This does not work for databases.
 
 pub use raft_core::{MemberId, Membership};
-pub use raft_log::FlippedBit;
 pub use raft_log::inspect::InspectError;
+pub use raft_log::salvage::FlippedBit;
 pub use raft_node_machine::backup_file::BackupWriteError;
 pub use raft_node_recover::{
     Candidate, Obstacle, RecoverError, Recovered, Report, Unapplied, Unused, recover,

@@ -21,6 +21,7 @@ use crate::{
 /// stops when the last one is dropped.
 ///
 /// [`control`](Self::control) provides administration, such as membership changes.
+#[must_use = "the node stops as soon as its last handle is dropped"]
 pub struct Replicated<T: State>(NodeHandle<Machine<T>>);
 
 impl<T: State> Replicated<T> {
@@ -29,6 +30,10 @@ impl<T: State> Replicated<T> {
     /// [`NodeConfig::joining`], it is when the node was added.
     ///
     /// The node logs with `tracing` what it waits for. If the future is dropped, the node stops.
+    ///
+    /// A node whose start was cancelled stops in the background, and holds its directory until
+    /// then. For a timeout, use [`start_without_waiting`](Self::start_without_waiting) and
+    /// [`ready`](Self::ready) instead, so that you can wait for [`ended`](Self::ended).
     ///
     /// # Errors
     /// The node cannot start, see [`StartError`].
@@ -158,7 +163,6 @@ impl<T: State> Replicated<T> {
 
     /// Returns a handle with this timeout for each request, including its retries. The default is
     /// 10 s.
-    #[must_use]
     pub fn timeout(&self, timeout: Duration) -> Self {
         Self(self.0.timeout(timeout))
     }
@@ -170,7 +174,6 @@ impl<T: State> Replicated<T> {
     /// If this node is not the leader in `term`, they fail with [`NodeError::NotLeader`]. A request
     /// that is already in the log when the node loses its leadership fails with
     /// [`NodeError::Unknown`].
-    #[must_use]
     pub fn as_leader(&self, term: Term) -> Self {
         Self(self.0.as_leader(term))
     }
@@ -196,6 +199,7 @@ impl<T: State> Replicated<T> {
 /// The stream ends if there may be a gap: the caller took too long for the last 256 commands, a
 /// snapshot has replaced the state, or the node has stopped or was removed. Then call `follow`
 /// again. If only the state matters, [`Replicated::wait_until`] is simpler.
+#[must_use = "it reports nothing unless it is kept and awaited"]
 pub struct StateChanges<T> {
     /// None after the end.
     changes: Option<Changes>,

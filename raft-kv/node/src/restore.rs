@@ -25,7 +25,7 @@ pub enum RestoreError {
     Backup(#[from] BackupError),
     /// The state machine cannot read the state in the backup.
     #[error("the backup does not fit this program: {0}")]
-    State(#[source] io::Error),
+    State(io::Error),
     /// The settings are invalid.
     #[error(transparent)]
     Config(#[from] NodeConfigError),

@@ -139,7 +139,7 @@ async fn a_node_starts_and_reads_without_a_majority() {
     let view = alone.watch_cluster().borrow().clone();
     assert!(view.members.into_keys().eq([1, 2, 3].map(NodeId)));
 
-    cluster.start(2, Count::start).await.unwrap();
+    let _ = cluster.start(2, Count::start).await.unwrap();
     assert_eq!(alone.apply(1).await, Ok(8));
 }
 

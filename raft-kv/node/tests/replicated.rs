@@ -275,7 +275,7 @@ async fn a_rolling_upgrade_brings_new_commands_after_the_last_node() {
     let mut new: Vec<Replicated<v2::Bank>> = Vec::new();
     let mut balance = 0;
     for id in 1..=3 {
-        old.remove(0);
+        drop(old.remove(0));
         new.push(cluster.restart(id, Replicated::start).await.unwrap());
         // Both programs work all the time.
         for node in &old {

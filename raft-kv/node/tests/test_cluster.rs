@@ -40,7 +40,7 @@ async fn a_restart_reads_a_snapshot_even_after_one_command() {
         "{refused:?}"
     );
 
-    cluster.restart(3, Count::start).await.unwrap();
+    let _ = cluster.restart(3, Count::start).await.unwrap();
     cluster.check().await.unwrap();
 }
 
@@ -61,7 +61,7 @@ async fn a_check_passes_within_an_upgrade_and_the_next_one_may_follow_at_once() 
     let (mut cluster, nodes) = counters(3).await;
     nodes[0].apply(7).await.unwrap();
 
-    cluster
+    let _ = cluster
         .restart(3, Replicated::<Later<2>>::start)
         .await
         .unwrap();
@@ -103,7 +103,7 @@ async fn a_check_passes_no_node_whose_state_has_another_form() {
     let (mut cluster, nodes) = counters(3).await;
     nodes[0].apply(7).await.unwrap();
 
-    cluster
+    let _ = cluster
         .restart(3, Replicated::<Named<0>>::start)
         .await
         .unwrap();
@@ -111,7 +111,7 @@ async fn a_check_passes_no_node_whose_state_has_another_form() {
     assert!(error.contains("until all run the same program"), "{error}");
 
     // Two nodes of the new version can be compared.
-    cluster
+    let _ = cluster
         .restart(2, Replicated::<Named<1>>::start)
         .await
         .unwrap();
@@ -142,6 +142,36 @@ async fn a_check_finds_a_state_that_has_no_snapshot() {
     let mut cluster = Cluster::new(1);
     let node = cluster.start(1, Replicated::<Unwritable>::start).await;
     node.unwrap().apply(()).await.unwrap();
+
+    let error = cluster.check().await.unwrap_err();
+    assert!(matches!(error, ClusterError::Snapshot { .. }), "{error}");
+}
+
+/// A state whose snapshots can be read, but restore another state.
+#[derive(Default, Serialize, Deserialize)]
+#[serde(from = "u64")]
+struct Forgetful(u64);
+
+impl From<u64> for Forgetful {
+    fn from(_: u64) -> Self {
+        Self(0)
+    }
+}
+
+impl State for Forgetful {
+    type Command = ();
+    type Output = ();
+
+    fn apply(&mut self, (): ()) {
+        self.0 += 1;
+    }
+}
+
+#[tokio::test]
+async fn a_check_finds_a_snapshot_that_restores_another_state() {
+    let mut cluster = Cluster::new(3);
+    let nodes = cluster.start_all(Replicated::<Forgetful>::start).await;
+    nodes.unwrap()[0].apply(()).await.unwrap();
 
     let error = cluster.check().await.unwrap_err();
     assert!(matches!(error, ClusterError::Snapshot { .. }), "{error}");

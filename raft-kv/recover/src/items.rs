@@ -9,7 +9,8 @@ use raft_kv_api::Revision;
 use raft_kv_files::data::SalvagedFile;
 use raft_kv_files::history::salvage_items;
 use raft_kv_store::{Item, ItemId, key_values_in};
-use raft_log::{Files, FlippedBit};
+use raft_log::Files;
+use raft_log::salvage::FlippedBit;
 use raft_node_recover::{Directories, Log};
 
 pub(super) struct Items<'a, F: Files> {

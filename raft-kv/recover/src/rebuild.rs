@@ -4,7 +4,8 @@
 //! same way, and applies the log up to it. That state replaces the snapshot, or fills its holes.
 
 use raft_core::LogId;
-use raft_log::{Files, SnapshotCopy};
+use raft_log::Files;
+use raft_log::salvage::SnapshotCopy;
 use raft_node_recover::{Directories, Log, Replay};
 
 use super::items::Items;

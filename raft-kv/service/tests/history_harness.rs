@@ -49,7 +49,7 @@ pub(crate) fn all() -> KeyRange {
     KeyRange::Prefix(Bytes::new())
 }
 
-pub(crate) fn put(key: impl Into<Bytes>, value: impl Into<Bytes>) -> Operation {
+pub(crate) fn put(key: impl AsRef<[u8]>, value: impl Into<Bytes>) -> Operation {
     Operation::Put(Put::new(key, value), vec![])
 }
 

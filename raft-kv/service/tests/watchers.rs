@@ -42,7 +42,7 @@ impl World {
     }
 
     fn put(&mut self, key: &str, value: usize) {
-        let put = Put::new(key.to_owned(), vec![b'v'; value]);
+        let put = Put::new(key, vec![b'v'; value]);
         self.run(Operation::Put(put, vec![]));
     }
 

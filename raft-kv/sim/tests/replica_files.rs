@@ -5,7 +5,6 @@ use std::ops::RangeInclusive;
 use std::path::Path;
 use std::time::Duration;
 
-use bytes::Bytes;
 use raft_core::{
     Boot, Config, Incarnation, Index, LogId, MemberId, Membership, NodeId, Snapshot, SnapshotPolicy,
 };
@@ -47,7 +46,7 @@ fn empty_store() -> Store {
     })
 }
 
-fn put(key: impl Into<Bytes>, value: Vec<u8>) -> Operation {
+fn put(key: impl AsRef<[u8]>, value: Vec<u8>) -> Operation {
     Operation::Put(Put::new(key, value), vec![])
 }
 

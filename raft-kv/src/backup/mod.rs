@@ -14,8 +14,8 @@ pub use raft_kv_recover::{
 };
 pub use raft_kv_store::LostKeys;
 pub use raft_kv_store::backup::{BackupError, BackupWriteError, JumpTooFar, NewerBackup, Summary};
-pub use raft_log::FlippedBit;
 pub use raft_log::inspect::InspectError;
+pub use raft_log::salvage::FlippedBit;
 pub use raft_node_disk::DirectoryError;
 pub use raft_node_protocol::StateKind;
 pub use raft_node_replica::bootstrap::InitialMembersError;

@@ -70,7 +70,7 @@ async fn a_transaction_takes_one_branch_at_one_revision() {
         .compare("taken", Relation::Less, Field::Version(2))
         .if_revision("taken", 3)
         .if_value("taken", "me")
-        .then_put_with_lease("x", "1", 99)
+        .then_put_with_lease_id("x", "1", 99)
         .await
         .unwrap_err();
     assert_eq!(
@@ -157,7 +157,7 @@ async fn a_lease_and_its_keys_last_while_the_client_has_it() {
     let cluster = FakeCluster::start(1).await;
     let client = client(&cluster);
     let lease = client.grant(SECOND).await.unwrap();
-    client.put("a", "1").lease(lease.id()).await.unwrap();
+    client.put("a", "1").lease(&lease).await.unwrap();
     for _ in 0..4 {
         lease.renewed().await;
     }
@@ -191,7 +191,7 @@ async fn a_lease_expires_if_no_client_renews_it() {
     let cluster = FakeCluster::start(1).await;
     let client = client(&cluster);
     let id = client.grant(SECOND).await.unwrap().into_id();
-    client.put("a", "1").lease(id).await.unwrap();
+    client.put("a", "1").lease_id(id).await.unwrap();
     until(&cluster, |store| store.key_count() == 0).await;
 }
 
@@ -313,7 +313,7 @@ async fn a_waiting_client_sends_no_requests() {
     tokio::time::sleep(SECOND).await;
     assert!(cluster.requests(1) <= before + 1);
     held.release().await.unwrap();
-    soon(waits).await.unwrap().unwrap();
+    let _ = soon(waits).await.unwrap().unwrap();
 }
 
 #[tokio::test]
@@ -407,7 +407,7 @@ async fn a_client_does_not_wait_for_its_own_old_key_after_an_outage() {
     until(&cluster, |store| newest(store) > former).await;
     assert_eq!(contenders(&cluster, "l"), 2);
     assert!(held.release().await.unwrap());
-    soon(waits).await.unwrap().unwrap();
+    let _ = soon(waits).await.unwrap().unwrap();
 }
 
 #[tokio::test]
@@ -523,7 +523,7 @@ async fn a_holder_whose_key_is_replaced_in_one_transaction_has_lost_the_lock() {
     until(&cluster, |store| queued(store, "l").len() == 3).await;
     let replace = |key: Bytes, lease| {
         let steps = client.transaction().then_delete(KeyRange::Key(key.clone()));
-        steps.then_put_with_lease(key, "again", lease).send()
+        steps.then_put_with_lease_id(key, "again", lease).send()
     };
     // The second client waits for the first one, whose key moves to the end of the queue.
     let waiting = cluster.store(|store| queued(store, "l")[1].clone());
@@ -547,7 +547,7 @@ async fn a_holder_whose_key_is_deleted_or_loses_its_lease_has_lost_the_lock() {
     let held = acquire().await.unwrap();
     client
         .put(held.key(), "another value")
-        .lease(held.lease().id())
+        .lease(held.lease())
         .await
         .unwrap();
     let deleted = client.delete(KeyRange::Key(held.key())).await.unwrap();

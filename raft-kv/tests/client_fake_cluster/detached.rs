@@ -18,7 +18,7 @@ async fn acquiring_and_releasing_can_be_repeated() {
     let client = client(&cluster);
     for limit in [1, 2] {
         let leases = [grant(&client).await, grant(&client).await];
-        let acquire = |lease| client.lock("l").limit(limit).try_once().detached(lease);
+        let acquire = |lease| client.lock("l").limit(limit).try_once().detached_id(lease);
         for &lease in &leases[..limit] {
             let held = acquire(lease).await.unwrap();
             assert_eq!(acquire(lease).await.unwrap(), held);
@@ -42,16 +42,16 @@ async fn giving_up_leaves_the_queue_and_keeps_the_lease() {
     let _holder = client.lock("l").await.unwrap();
     let lease = grant(&client).await;
 
-    let tried = client.lock("l").try_once().detached(lease).await;
+    let tried = client.lock("l").try_once().detached_id(lease).await;
     assert!(matches!(tried, Err(LockError::Taken { .. })));
     assert_eq!(contenders(&cluster, "l"), 1);
 
-    let waited = client.lock("l").wait(HASTY).detached(lease).await;
+    let waited = client.lock("l").wait(HASTY).detached_id(lease).await;
     assert_eq!(waited.unwrap_err(), LockError::TimedOut);
     assert_eq!(contenders(&cluster, "l"), 1);
 
     let entered = until(&cluster, |store| queued(store, "l").len() == 2);
-    let stopped = client.lock("l").detached(lease).acquire_unless(entered);
+    let stopped = client.lock("l").detached_id(lease).acquire_unless(entered);
     assert_eq!(stopped.await.unwrap_err(), LockError::GivenUp);
     assert_eq!(contenders(&cluster, "l"), 1);
     client.keep_alive(lease).await.unwrap();
@@ -64,7 +64,7 @@ async fn a_delayed_deletion_spares_the_key_of_a_later_acquisition() {
     let client = client(&cluster);
     let holder = client.lock("l").await.unwrap();
     let lease = grant(&client).await;
-    let waiter = tokio::spawn(client.lock("l").detached(lease).acquire());
+    let waiter = tokio::spawn(client.lock("l").detached_id(lease).acquire());
     until(&cluster, |store| queued(store, "l").len() == 2).await;
     let own = || cluster.store(|store| queued(store, "l").pop().unwrap());
 
@@ -74,7 +74,7 @@ async fn a_delayed_deletion_spares_the_key_of_a_later_acquisition() {
     assert!(raw::write(&client, cleanup).await.is_err());
 
     let release = queue::delete_unless_rewritten(&own());
-    assert_eq!(client.lock("l").detached(lease).await.unwrap(), held);
+    assert_eq!(client.lock("l").detached_id(lease).await.unwrap(), held);
     assert!(raw::write(&client, release).await.is_err());
 }
 
@@ -85,7 +85,20 @@ async fn a_lease_that_has_ended_takes_no_lock() {
     let lease = grant(&client).await;
     client.revoke(lease).await.unwrap();
 
-    let error = client.lock("l").detached(lease).await.unwrap_err();
+    let error = client.lock("l").detached_id(lease).await.unwrap_err();
     assert_eq!(error, LockError::NoSuchLease);
     assert!(!client.release_detached("l", lease).await.unwrap());
+}
+
+#[tokio::test]
+async fn a_detached_lock_keeps_the_lease_that_it_was_given() {
+    let cluster = FakeCluster::start(1).await;
+    let client = client(&cluster);
+    let lease = client.grant(Duration::from_secs(3600)).await.unwrap();
+    let id = lease.id();
+
+    client.lock("l").detached(lease).await.unwrap();
+    soon(client.close()).await;
+
+    assert!(client.release_detached("l", id).await.unwrap());
 }

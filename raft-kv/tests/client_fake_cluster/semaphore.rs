@@ -63,7 +63,7 @@ async fn a_handoff_needs_no_read_beside_64_waiters() {
 
     cluster.refuse_queries();
     second.release().await.unwrap();
-    soon(clients.pop_front().unwrap()).await.unwrap().unwrap();
+    let _ = soon(clients.pop_front().unwrap()).await.unwrap().unwrap();
 }
 
 #[tokio::test]
@@ -80,7 +80,10 @@ async fn a_client_with_another_limit_gets_an_error_and_no_key() {
         assert_eq!(acquire().await.unwrap_err(), expected);
         assert_eq!(acquire().try_once().await.unwrap_err(), expected);
         assert_eq!(acquire().lease(&lease).await.unwrap_err(), expected);
-        assert_eq!(acquire().detached(lease.id()).await.unwrap_err(), expected);
+        assert_eq!(
+            acquire().detached_id(lease.id()).await.unwrap_err(),
+            expected
+        );
         assert_eq!(contenders(&cluster, "s"), 1);
         holder.release().await.unwrap();
     }
@@ -93,7 +96,7 @@ async fn nobody_overtakes_a_waiting_client_of_etcd() {
     let _holder = client.lock("s").limit(3).await.unwrap();
     let lease = client.grant(LONG).await.unwrap();
     let unmarked = queue::key(b"s", 1, lease.id());
-    client.put(unmarked, "").lease(lease.id()).await.unwrap();
+    client.put(unmarked, "").lease(&lease).await.unwrap();
 
     let error = client.lock("s").limit(3).await.unwrap_err();
     assert_eq!(error, LockError::OtherLimit { limit: 1 });

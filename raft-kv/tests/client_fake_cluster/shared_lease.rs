@@ -49,6 +49,31 @@ async fn acquisitions_with_one_lease_exclude_each_other_in_their_order() {
     assert!(!lease.is_lost());
 }
 
+/// The runtime has one thread, so no release has run when `close` is called.
+#[tokio::test]
+async fn closing_a_client_waits_for_the_releases_of_dropped_locks() {
+    let (cluster, client, lease) = start().await;
+    let name = String::from("l");
+
+    drop(client.lock(&name).await.unwrap());
+    soon(client.close()).await;
+    assert_eq!(contenders(&cluster, &name), 0);
+
+    drop(client.lock(&name).lease(&lease).await.unwrap());
+    soon(client.timeout(Duration::MAX).close()).await;
+    assert_eq!(contenders(&cluster, &name), 0);
+}
+
+#[tokio::test]
+async fn closing_a_client_ends_although_a_release_cannot() {
+    let (cluster, client, lease) = start().await;
+    let lock = client.lock("l").lease(&lease).await.unwrap();
+
+    drop(cluster);
+    drop(lock);
+    soon(client.timeout(HASTY).close()).await;
+}
+
 #[tokio::test]
 async fn a_handoff_needs_no_read() {
     let (cluster, client, lease) = start().await;
@@ -57,7 +82,7 @@ async fn a_handoff_needs_no_read() {
     let waiter = queue_up(&cluster, &client, &lease).await;
 
     drop(holder);
-    soon(waiter).await.unwrap().unwrap();
+    let _ = soon(waiter).await.unwrap().unwrap();
 }
 
 #[tokio::test]
@@ -78,11 +103,7 @@ async fn a_release_checks_its_token() {
     let (cluster, client, lease) = start().await;
     let holder = client.lock("l").lease(&lease).await.unwrap();
     client.delete(KeyRange::Key(holder.key())).await.unwrap();
-    client
-        .put(holder.key(), "")
-        .lease(lease.id())
-        .await
-        .unwrap();
+    client.put(holder.key(), "").lease(&lease).await.unwrap();
 
     assert!(!holder.release().await.unwrap());
     assert_eq!(contenders(&cluster, "l"), 1);
@@ -101,7 +122,7 @@ async fn a_release_outlasts_an_outage() {
     cluster.lead(None);
     assert!(holder.release().await.unwrap_err().maybe_applied());
     cluster.lead(Some(1));
-    soon(waiter).await.unwrap().unwrap();
+    let _ = soon(waiter).await.unwrap().unwrap();
 }
 
 #[tokio::test]
@@ -112,7 +133,7 @@ async fn a_release_that_has_failed_is_repeated() {
 
     cluster.fault([Fault::LostAndUnknown, Fault::EndSession]);
     assert!(holder.release().await.unwrap_err().maybe_applied());
-    soon(waiter).await.unwrap().unwrap();
+    let _ = soon(waiter).await.unwrap().unwrap();
 }
 
 /// The lease lives on, so a key that nobody deletes would block the lock.

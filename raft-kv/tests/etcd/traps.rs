@@ -466,7 +466,7 @@ async fn locks_exclude_clients_of_all_kinds() {
     let key = waiting.await.unwrap()["key"].clone();
     assert!(client.lock("demo").try_once().await.is_err());
     block_in_place(|| etcd.ok("lock/unlock", json!({ "key": key })));
-    client.lock("demo").try_once().await.unwrap();
+    let _ = client.lock("demo").try_once().await.unwrap();
 }
 
 /// A client that holds a lock may ask for it again, and leave before the answer comes.

@@ -1,3 +1,6 @@
+// These definitions replace the links of README.md, which lead to files in the repository.
+//! [raft-log]: raft_log
+//!
 #![doc = include_str!("../README.md")]
 //!
 //! # Model
@@ -35,6 +38,7 @@
 //!
 //! Faults name the operation that they affect. Operations that change something are numbered
 //! from 1. All others (read, list, open, length, lock) have their own numbers.
+#![warn(missing_debug_implementations)]
 
 mod files;
 mod hold;

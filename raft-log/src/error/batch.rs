@@ -25,7 +25,9 @@ pub enum InvalidBatch {
         max: u64,
     },
     /// The term of a record is 0.
-    #[error("record {index} has term 0, but terms begin at 1; without terms, use 1 everywhere")]
+    #[error(
+        "record {index} has term 0, but terms begin at 1; without terms, start with 1, and raise it at each truncation"
+    )]
     TermZero {
         /// The index of the record.
         index: u64,

@@ -47,6 +47,7 @@ pub(crate) const LOCK_FILE: &str = "lock";
 /// It consists of a lock on a file and a lock on the directory. Network file systems enforce only
 /// the file lock across machines. The directory lock still holds if somebody deletes the file.
 #[derive(Debug)]
+#[must_use = "the lock is released as soon as it is dropped"]
 pub struct OsLock(Vec<File>);
 
 impl OsLock {

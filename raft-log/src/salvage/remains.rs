@@ -57,7 +57,7 @@ impl Chunk {
 }
 
 /// Everything readable in the directory of a log: also entries that were truncated or compacted,
-/// and the files that a [repair](crate::Salvage::repair) has kept.
+/// and the files that a [repair](crate::salvage::Salvage::repair) has kept.
 ///
 /// It takes no lock and changes nothing, so the log may be open. What the log removes later can no
 /// longer be read.

@@ -16,7 +16,7 @@ use crate::superblock::read_full;
 pub const SNAPSHOT_BLOCK_BYTES: usize = BLOCK_PAYLOAD_BYTES;
 
 /// A file of a snapshot, which may be corrupt. See
-/// [`Remains::snapshot_copies`](crate::Remains::snapshot_copies).
+/// [`Remains::snapshot_copies`](crate::salvage::Remains::snapshot_copies).
 pub struct SnapshotCopy<F: Files> {
     /// The last record that it covers, according to its name.
     pub last: RecordId,

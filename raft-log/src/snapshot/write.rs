@@ -15,6 +15,7 @@ use crate::options::SNAPSHOT_METADATA_BYTES_MAX;
 /// The file depends only on index, term, metadata and payload, not on the sizes of the writes. The
 /// snapshot exists after [`SnapshotWriter::finish`]. Dropping the writer removes the file, and so
 /// does an error. Each [`io::Error`] contains a [`SnapshotWriteError`].
+#[must_use = "the snapshot is discarded unless it is finished"]
 pub struct SnapshotWriter<F: Files = OsFiles> {
     /// `None` after an error.
     file: Option<TemporaryFile<F>>,
@@ -173,6 +174,7 @@ impl<F: Files> io::Write for SnapshotWriter<F> {
 ///
 /// After an interruption, continue from [`SnapshotReceiver::received`], with any node that has a
 /// snapshot with the same id. Dropping the receiver removes the file.
+#[must_use = "the snapshot is discarded unless it is finished"]
 pub struct SnapshotReceiver<F: Files = OsFiles> {
     /// `None` after an error.
     file: Option<TemporaryFile<F>>,

@@ -15,7 +15,7 @@ use rustls::server::{NoServerSessionStorage, WebPkiClientVerifier};
 use rustls::version::TLS13;
 use rustls::{ClientConfig, RootCertStore, ServerConfig};
 
-use super::certificate::CertificateInfo;
+use super::certificate::{CertificateInfo, with_issuers};
 use super::errors::{TlsError, explain_certificate};
 use super::short_chains::ShortChains;
 use crate::system;
@@ -36,6 +36,8 @@ pub(super) struct CertificateSet {
     pub(super) authorities: Vec<CertificateDer<'static>>,
     pub(super) client: Arc<ClientConfig>,
     pub(super) own: Option<Own>,
+    /// The certificates that this side presents, and their CA. `ca.crt` may have other CAs too.
+    pub(super) in_use: Vec<CertificateInfo>,
 }
 
 /// The certificate of this side.
@@ -118,28 +120,17 @@ impl CertificateSet {
         // Tells the node that frames follow, and not HTTP.
         client.alpn_protocols = vec![OURS.into()];
 
+        let in_use = match &own {
+            Some(own) => with_issuers(&own.chain, &authorities),
+            None => Vec::new(),
+        };
         Ok(CertificateSet {
             times,
             authorities,
             client: Arc::new(client),
             own,
+            in_use,
         })
-    }
-}
-
-impl CertificateSet {
-    /// The certificates that this side presents, and their CA.
-    pub(super) fn chain(&self) -> Vec<CertificateInfo> {
-        let read = |der: &CertificateDer<'_>| CertificateInfo::from_der(der);
-        let chain = self.own.iter().flat_map(|own| &own.chain);
-        let mut chain: Vec<CertificateInfo> = chain.filter_map(read).collect();
-
-        // `ca.crt` may still have a CA that nobody uses any more.
-        let signed = |ca: &CertificateInfo| chain.iter().any(|one| one.issuer == ca.subject);
-        let authorities = self.authorities.iter().filter_map(read).filter(signed);
-        let authorities: Vec<_> = authorities.collect();
-        chain.extend(authorities);
-        chain
     }
 }
 

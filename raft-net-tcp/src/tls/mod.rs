@@ -89,6 +89,8 @@ impl Tls {
     }
 
     fn load(dir: PathBuf, kind: Kind) -> Result<Tls, TlsError> {
+        // The files are read again later, when the working directory may be another one.
+        let dir = std::path::absolute(&dir).map_err(|error| TlsError::io(&dir, &error))?;
         let set = kind.load(&dir, FileTimes::read(&dir))?;
         Ok(Tls {
             dir,
@@ -151,14 +153,17 @@ impl Tls {
     /// When the certificate of this side expires, or its CA if that is earlier, as Unix time in
     /// seconds.
     pub fn certificate_expiry(&self) -> Option<u64> {
-        self.set().chain().iter().map(|it| it.expiry).min()
+        self.set().in_use.iter().map(|info| info.expiry).min()
     }
 
     /// The earliest [`renewal_deadline`](CertificateInfo::renewal_deadline) of the certificate of
     /// this side and of its CA.
     pub fn renewal_deadline(&self) -> Option<u64> {
-        let chain = self.set().chain();
-        chain.iter().map(CertificateInfo::renewal_deadline).min()
+        let set = self.set();
+        set.in_use
+            .iter()
+            .map(CertificateInfo::renewal_deadline)
+            .min()
     }
 
     /// Why peers would reject the certificate of this side, if their clocks show `now`. None if
@@ -200,7 +205,7 @@ impl Tls {
 fn certificate(der: &CertificateDer<'_>, removals: watch::Receiver<u64>) -> Certificate {
     let der = der.clone().into_owned();
     let info = CertificateInfo::from_der(&der);
-    let common_name = info.as_ref().and_then(CertificateInfo::common_name);
+    let common_name = info.as_ref().and_then(|info| info.common_name.as_deref());
     let common_name = common_name.map(Arc::from);
     let names = info.map(|info| info.names).unwrap_or_default();
 

@@ -168,7 +168,10 @@ fn package_faults(package: &Value) -> Vec<String> {
         // A package names itself to enable its own features in tests.
         let is_for_tests = dependency["kind"].as_str() == Some("dev");
         let is_exception = is_for_tests && (on == name || tests_may_use(name, on));
-        if !allowed.contains(on) && !is_exception {
+        // The feature for the `Storage` of raft-log. By default, the leaves are independent.
+        let is_storage = (name, on) == ("raft-log", "raft-core")
+            && (is_for_tests || dependency["optional"] == true);
+        if !allowed.contains(on) && !is_exception && !is_storage {
             wrong.push(format!("{name}: must not depend on {on}"));
         }
     }

@@ -1,15 +1,15 @@
 //! Checks that each link in a document leads to a file, and to the heading or function that it
 //! names.
 
-use std::fs;
 use std::path::Path;
+use std::{fs, io};
 
 /// The broken links of the document `name`, one line each. Links to other sites are not checked.
 pub(super) fn broken(root: &Path, name: &str, text: &str) -> Vec<String> {
     let document = root.join(name);
     let mut wrong = Vec::new();
 
-    for (label, link) in prose(text).flat_map(links) {
+    for (label, link) in prose(text).flat_map(|line| links(line).chain(definition(line))) {
         if link.contains("://") {
             continue;
         }
@@ -32,6 +32,38 @@ fn links(line: &str) -> impl Iterator<Item = (&str, &str)> {
         let link = line[at + separator.len()..].split(')').next()?;
         Some((label, link))
     })
+}
+
+/// Returns the label and the target of a line such as `[guide]: GUIDE.md`.
+fn definition(line: &str) -> Option<(&str, &str)> {
+    line.strip_prefix('[')?.split_once("]: ")
+}
+
+/// The links in the pages that rustdoc has written to `dir` that lead to a file of the repository.
+/// They come from a document that a crate includes, and are broken there.
+pub(super) fn broken_in_rustdoc(dir: &Path) -> io::Result<Vec<String>> {
+    let mut wrong = Vec::new();
+    for entry in fs::read_dir(dir)? {
+        let path = entry?.path();
+        if path.is_dir() {
+            wrong.extend(broken_in_rustdoc(&path)?);
+        } else if path
+            .extension()
+            .is_some_and(|extension| extension == "html")
+        {
+            let page = fs::read_to_string(&path)?;
+            let describe = |link| format!("{}: the link to {link} is broken", path.display());
+            wrong.extend(links_to_sources(&page).map(describe));
+        }
+    }
+    Ok(wrong)
+}
+
+fn links_to_sources(page: &str) -> impl Iterator<Item = &str> {
+    page.split("<a href=\"")
+        .skip(1)
+        .filter_map(|rest| rest.split(['"', '#']).next())
+        .filter(|link| !link.contains("://") && (link.ends_with(".md") || link.ends_with(".rs")))
 }
 
 /// Returns the name of the function in a label such as `tick()` or `Raft::tick()`.
@@ -85,6 +117,21 @@ mod tests {
         for label in ["step()", "tic()"] {
             assert_eq!(faults(label), 1, "{label}");
         }
+    }
+
+    #[test]
+    fn a_definition_is_checked_like_a_link() {
+        let root = tempfile::tempdir().unwrap();
+        fs::write(root.path().join("a.md"), "").unwrap();
+
+        let wrong = broken(root.path(), "a.md", "[a]: a.md\n[b]: b.md");
+        assert_eq!(wrong, ["a.md: the link to b.md is broken"]);
+    }
+
+    #[test]
+    fn rustdoc_cannot_link_to_a_file_of_the_repository() {
+        let page = r#"<a href="../a.md#b"> <a href="lib.rs.html"> <a href="https://c/d.md">"#;
+        assert_eq!(links_to_sources(page).collect::<Vec<_>>(), ["../a.md"]);
     }
 
     #[test]

@@ -15,11 +15,13 @@ mod programs;
 mod references;
 mod tidy;
 
+use std::path::Path;
 use std::thread;
 use std::time::Instant;
 
 use anyhow::{Context, Result, ensure};
 use clap::Args;
+use serde_json::Value;
 
 use crate::cargo;
 use crate::checks::{self, Mode, Outcome, Part, Selection, Task};
@@ -300,7 +302,31 @@ fn doc() -> Result<()> {
     cargo_passes(
         &["doc", "--workspace", "--no-deps", "--all-features"],
         &[("RUSTDOCFLAGS", "-D warnings")],
-    )
+    )?;
+
+    let metadata = cargo::output(&["metadata", "--no-deps", "--format-version=1"])?;
+    let metadata: Value = serde_json::from_str(&metadata)?;
+    let target = metadata.get("target_directory").and_then(Value::as_str);
+    let pages = Path::new(target.context("cargo has named no target directory")?).join("doc");
+
+    // The directory may also have the pages of dependencies.
+    let mut wrong = Vec::new();
+    for package in cargo::packages()? {
+        let name = package
+            .get("name")
+            .and_then(Value::as_str)
+            .unwrap_or_default();
+        let dir = pages.join(name.replace('-', "_"));
+        if dir.exists() {
+            wrong.extend(links::broken_in_rustdoc(&dir)?);
+        }
+    }
+    ensure!(
+        wrong.is_empty(),
+        "{}\nUse reference links, and replace their definitions as raft-log/src/lib.rs does",
+        wrong.join("\n")
+    );
+    Ok(())
 }
 
 /// Lints everything. `--all-targets` leaves out the process tests, as `cargo test` does.

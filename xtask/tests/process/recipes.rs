@@ -27,7 +27,7 @@ const TESTS: [(&str, &str); 8] = [
     ),
     (
         "A deploy lock in CI",
-        "BLOCK1 grep 'deploy  holds' calls
+        "BLOCK1 BLOCK2 grep 'deploy  holds' calls
         raft-cli lock deploy --try -- true",
     ),
     (

@@ -88,7 +88,8 @@ impl Ca {
         // While a cluster changes its CA, the file has two. Find the one for this key.
         let ca = certificates
             .iter()
-            .find(|ca| own.as_ref() == Some(&ca.subject));
+            .filter(|ca| own.as_ref() == Some(&ca.subject))
+            .max_by_key(|ca| ca.expiry);
         let ca = ca.ok_or_else(|| wrong("does not belong to the CA in ca.crt"))?;
         if ca.expiry <= now() {
             let message = format!("the CA in {} has expired", certificate_file.display());

@@ -42,7 +42,8 @@ const CONFLICT_HINT: &str = "--overwrite replaces such keys, and --skip-existing
 ///
 /// A file is the output of `export`. The JSON of `range`, `get` and `delete --prev` works too, and so
 /// do lines such as {"key": "a", "value": "1"}. In a directory, each file is a value, and its key is
-/// PREFIX and its path. Names that begin with .git are skipped.
+/// PREFIX and its path. Names that begin with .git are skipped, but files that .gitignore lists
+/// are not.
 ///
 /// The whole input is checked first. Nothing is written if it is invalid or truncated, or if a key
 /// already exists with a different value. No key is deleted. Keys that had a lease are skipped, so

@@ -32,7 +32,7 @@ impl Request {
         };
         let acquire = self
             .options(context)
-            .detached(lease)
+            .detached_id(lease)
             .acquire_unless(interruption);
         let result = self.report_waiting(context, acquire).await;
 

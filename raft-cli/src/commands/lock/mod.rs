@@ -254,7 +254,7 @@ impl Request {
             LockError::OtherLimit { limit } => self.other_limit(limit),
             LockError::TimedOut => Failure::new(Exit::TimedOut, message),
             LockError::Blocked { .. } => Failure::new(Exit::Other, message)
-                .hint("delete the key if nobody needs it, or choose another name for the lock"),
+                .hint("choose a name that no other keys begin with, such as locks/NAME; or delete the key if nobody needs it"),
             // The denied key has a new lease in each attempt, so allowing it would not help.
             LockError::Refused(refusal) => refused_write(&refusal)
                 .needs_read_and_write(&raw::lock_queue::keys(&self.name_bytes())),

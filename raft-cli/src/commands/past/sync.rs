@@ -23,6 +23,8 @@ use crate::many_keys::grouped;
 use crate::output::{DisplayKey, note};
 use crate::values::{check_whole_prefix, prefix_option};
 
+const NO_RENAMING: &str = "--prefix selects among the keys of a file, and does not rename them";
+
 /// The arguments of `import` that matter for a sync.
 pub(crate) struct SyncRequest<'a> {
     pub(crate) input: &'a Path,
@@ -106,10 +108,19 @@ fn read_target(
             "the export has only keys that start with {}, so all other keys under {prefix} would be deleted",
             DisplayKey(exported)
         );
-        return Err(Failure::usage(message).hint(format!("use {}", prefix_option(exported))));
+        // Advising an unrelated prefix would overwrite keys that the user has not named.
+        let hint = if keys.contains(exported) {
+            format!("use {}", prefix_option(exported))
+        } else {
+            NO_RENAMING.to_owned()
+        };
+        return Err(Failure::usage(message).hint(hint));
     }
     if input.unleased == 0 {
         let message = format!("the input has no key under {prefix}, so nothing was changed");
+        if input.unselected > 0 {
+            return Err(Failure::usage(message).hint(NO_RENAMING));
+        }
         let option = prefix_option(&request.prefix);
         return Err(Failure::usage(message).hint(format!(
             "to delete all keys there, also those with a lease, run `raft-cli delete {option}`"
@@ -182,7 +193,7 @@ fn report_drift(context: &mut Context, request: &SyncRequest<'_>, summary: &Summ
         &options,
     );
     let hint = format!(
-        "to make exactly these changes: {command} -- {}",
+        "to apply the same input, unless the keys change first: {command} -- {}",
         quote(request.input)
     );
 

@@ -17,7 +17,8 @@ use crate::output::DisplayKey;
 /// How often to send a transaction whose condition the store cannot decide.
 const ATTEMPTS_MAX: u32 = 5;
 
-const PREVIEW_HINT: &str = "run the command again for a new preview";
+const PREVIEW_HINT: &str =
+    "run the command again for a new preview, without any --if-unchanged-since";
 
 pub(crate) struct Writer {
     client: Client,

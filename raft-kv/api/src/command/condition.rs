@@ -72,33 +72,33 @@ impl Condition {
 
     /// Requires that the key does not exist.
     #[must_use]
-    pub fn absent(key: impl Into<Bytes>) -> Self {
-        Self::new(key.into(), Relation::Equal, Field::Version(0))
+    pub fn absent(key: impl AsRef<[u8]>) -> Self {
+        Self::new(key, Relation::Equal, Field::Version(0))
     }
 
     /// Requires that the key exists.
     #[must_use]
-    pub fn exists(key: impl Into<Bytes>) -> Self {
-        Self::new(key.into(), Relation::Greater, Field::Version(0))
+    pub fn exists(key: impl AsRef<[u8]>) -> Self {
+        Self::new(key, Relation::Greater, Field::Version(0))
     }
 
     /// Requires that the key exists and has this value.
     #[must_use]
-    pub fn value(key: impl Into<Bytes>, value: impl Into<Bytes>) -> Self {
-        Self::new(key.into(), Relation::Equal, Field::Value(value.into()))
+    pub fn value(key: impl AsRef<[u8]>, value: impl Into<Bytes>) -> Self {
+        Self::new(key, Relation::Equal, Field::Value(value.into()))
     }
 
     /// Requires that the key was last changed at this revision; 0 requires that it does not exist.
     #[must_use]
-    pub fn mod_revision(key: impl Into<Bytes>, revision: Revision) -> Self {
-        Self::new(key.into(), Relation::Equal, Field::ModRevision(revision))
+    pub fn mod_revision(key: impl AsRef<[u8]>, revision: Revision) -> Self {
+        Self::new(key, Relation::Equal, Field::ModRevision(revision))
     }
 
     /// Requires that the key was created at this revision; 0 requires that it does not exist. This
     /// is how a fencing token is compared.
     #[must_use]
-    pub fn create_revision(key: impl Into<Bytes>, revision: Revision) -> Self {
-        Self::new(key.into(), Relation::Equal, Field::CreateRevision(revision))
+    pub fn create_revision(key: impl AsRef<[u8]>, revision: Revision) -> Self {
+        Self::new(key, Relation::Equal, Field::CreateRevision(revision))
     }
 
     /// Requires that no key of a range was created, changed or deleted after a revision. The range

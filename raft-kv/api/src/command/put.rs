@@ -55,9 +55,9 @@ impl fmt::Debug for Put {
 impl Put {
     /// Sets a key without a lease.
     #[must_use]
-    pub fn new(key: impl Into<Bytes>, value: impl Into<Bytes>) -> Self {
+    pub fn new(key: impl AsRef<[u8]>, value: impl Into<Bytes>) -> Self {
         Self {
-            key: key.into(),
+            key: Bytes::copy_from_slice(key.as_ref()),
             value: value.into(),
             ..Self::default()
         }

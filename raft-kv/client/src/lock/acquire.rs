@@ -113,8 +113,8 @@ impl Acquire {
     ///
     /// The name and the lease identify the holder. So acquiring the lock again returns the same
     /// token, and each holder needs a lease of its own. Two calls that wait at the same time share
-    /// one key, so both may fail if one gives up. The client renews the lease while it waits, and when
-    /// it gets the lock. After that, renew it with [`Client::keep_alive`], and release the
+    /// one key, so both may fail if one gives up. The client renews the lease while it waits, and
+    /// when it gets the lock. After that, renew it with [`Client::keep_alive`], and release the
     /// lock with [`Client::release_detached`].
     ///
     /// Nothing reports the loss of a detached lock. Protect writes with its fencing token.
@@ -123,16 +123,23 @@ impl Acquire {
     /// use std::time::Duration;
     ///
     /// # async fn example(client: raft_kv_client::Client) -> Result<(), raft_kv_client::Error> {
-    /// let lease = client.grant(Duration::from_secs(1800)).await?.into_id();
+    /// let lease = client.grant(Duration::from_secs(1800)).await?;
+    /// let id = lease.id();
     /// let held = client.lock("reboot").limit(2).detached(lease).await?;
-    /// println!("save the lease {lease}; the token is {}", held.token);
+    /// println!("save the lease {id}; the token is {}", held.token);
     ///
     /// // Later, in any process:
-    /// client.release_detached("reboot", lease).await?;
+    /// client.release_detached("reboot", id).await?;
     /// # Ok(())
     /// # }
     /// ```
-    pub fn detached(self, lease: LeaseId) -> AcquireDetached {
+    pub fn detached(self, lease: Lease) -> AcquireDetached {
+        self.detached_id(lease.into_id())
+    }
+
+    /// Like [`detached`](Self::detached), but for a lease without a [`Lease`] in this process, as
+    /// when an earlier process has granted it.
+    pub fn detached_id(self, lease: LeaseId) -> AcquireDetached {
         AcquireDetached::new(self, lease)
     }
 

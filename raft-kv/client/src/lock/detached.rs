@@ -88,7 +88,8 @@ impl AcquireDetached {
 
         let ttl = tokio::select! {
             renewed = client.keep_alive(self.lease) => renewed?,
-            () = until(deadline) => return Err(LockError::TimedOut),
+            // No node has responded, so it is unknown whether the lock is free.
+            () = until(deadline) => return Err(LockError::Unavailable(client.inner.timed_out())),
             () = &mut given_up => return Err(LockError::GivenUp),
         };
         // This is not interrupted, because only its reply tells which write to take back.
@@ -215,15 +216,15 @@ impl Client {
     /// [`LockError::Refused`], [`LockError::Unavailable`] or [`LockError::Unknown`].
     pub async fn release_detached(
         &self,
-        name: impl Into<Bytes>,
+        name: impl AsRef<[u8]>,
         lease: LeaseId,
     ) -> Result<bool, LockError> {
-        let name = name.into();
+        let name = name.as_ref();
         let is_own =
-            |key: &Bytes| *key == lock_queue::key(&name, lock_queue::limit(&name, key), lease);
+            |key: &Bytes| *key == lock_queue::key(name, lock_queue::limit(name, key), lease);
 
         loop {
-            let queue = self.range(lock_queue::keys(&name)).keys_only().await?;
+            let queue = self.range(lock_queue::keys(name)).keys_only().await?;
             let Some(own) = queue.kvs.iter().find(|kv| is_own(&kv.key)) else {
                 return Ok(false);
             };

@@ -26,7 +26,7 @@ pub use error::LockError;
 use shared_key::SharedKey;
 
 /// A distributed lock that this client holds, until it is [lost](Lock::is_lost), released or
-/// dropped. Dropping releases it in the background.
+/// dropped. Dropping releases it in the background, and [`Client::close`] waits for that.
 ///
 /// A process may be suspended between checking the lock and using it. So send the
 /// [fencing token](Lock::token) with every request to another system. Each holder has a higher
@@ -58,6 +58,7 @@ use shared_key::SharedKey;
 /// ```
 #[derive(Debug)]
 #[doc(alias = "mutex")]
+#[must_use = "the lock is released as soon as it is dropped, also by `let _ =`; bind it to a name"]
 pub struct Lock {
     client: Client,
     name: Bytes,
@@ -182,7 +183,6 @@ impl Lock {
 
     /// The lease of the key. Other keys can use it too. They are deleted with the lock, unless the
     /// caller has [shared](Acquire::lease) the lease.
-    #[must_use]
     pub fn lease(&self) -> &Lease {
         &self.lease
     }
@@ -259,7 +259,7 @@ impl Lock {
     /// # Errors
     /// See [`LockError`]. After [`LockError::Lost`], another client may hold the lock.
     pub async fn proclaim(&self, value: impl Into<Bytes>) -> Result<(), LockError> {
-        let put = self.client.put(self.key(), value).lease(self.lease.id());
+        let put = self.client.put(self.key(), value).lease(&self.lease);
         let changed = put.if_lock(self).await.map_err(LockError::from);
         if matches!(changed, Err(LockError::Lost)) {
             self.loss.report().await;
@@ -274,7 +274,7 @@ impl Client {
     ///
     /// All keys that begin with `NAME/` belong to the lock `NAME`. So do not use them for other
     /// keys, or as the name of another lock or election: they would block each other.
-    pub fn lock(&self, name: impl Into<Bytes>) -> Acquire {
-        Acquire::new(self.clone(), name.into())
+    pub fn lock(&self, name: impl AsRef<[u8]>) -> Acquire {
+        Acquire::new(self.clone(), Bytes::copy_from_slice(name.as_ref()))
     }
 }

@@ -15,6 +15,7 @@ use tokio::time::{sleep, timeout_at};
 use super::acquire::enter;
 use super::contender::RETRY_PAUSE;
 use crate::lock_queue::{self, Entered, Entry};
+use crate::releases::{Release, Releases};
 use crate::write::{WriteError, write};
 use crate::{Client, Lease};
 
@@ -28,7 +29,23 @@ type Left = Result<bool, WriteError>;
 /// A key in a queue. Dropping it deletes the key in the background.
 #[derive(Debug)]
 pub(super) struct SharedKey {
-    leave: oneshot::Sender<oneshot::Sender<Left>>,
+    /// Tells the task to delete the key. None once it was told.
+    leave: Option<oneshot::Sender<Leave>>,
+    releases: Releases,
+}
+
+/// A request to the task that owns a key, to delete it.
+#[derive(Debug)]
+struct Leave {
+    /// Gets the result of the first attempt.
+    report: oneshot::Sender<Left>,
+    release: Release,
+}
+
+impl Drop for SharedKey {
+    fn drop(&mut self) {
+        self.begin_leaving();
+    }
 }
 
 /// A key that no other acquisition has. So acquisitions with the same name and lease queue up like
@@ -50,6 +67,10 @@ impl SharedKey {
         let client = client.timeout(Duration::MAX);
         let (report, entered) = oneshot::channel();
         let (leave, left) = oneshot::channel();
+        let key = Self {
+            leave: Some(leave),
+            releases: client.releases.clone(),
+        };
 
         tokio::spawn(async move {
             let give_up = async {
@@ -61,20 +82,27 @@ impl SharedKey {
                 () = give_up => {}
             }
         });
-        (Self { leave }, entered)
+        (key, entered)
     }
 
     /// Deletes the key, and waits for that within the timeout of `client`. Returns whether the key
     /// was still there. After an error, the deletion continues in the background.
-    pub(super) async fn leave(self, client: &Client) -> Left {
-        let (report, left) = oneshot::channel();
-        // The task ends early if the lease is lost, or if the key was not created.
-        let _ = self.leave.send(report);
-
-        match timeout_at(client.deadline(), left).await {
+    pub(super) async fn leave(mut self, client: &Client) -> Left {
+        match timeout_at(client.deadline(), self.begin_leaving()).await {
             Ok(left) => left.unwrap_or(Ok(false)),
             Err(_) => Err(WriteError::Unknown(client.inner.timed_out())),
         }
+    }
+
+    /// Tells the task to delete the key, unless it was told before. The receiver gets the result.
+    fn begin_leaving(&mut self) -> oneshot::Receiver<Left> {
+        let (report, left) = oneshot::channel();
+        if let Some(leave) = self.leave.take() {
+            let release = self.releases.begin();
+            // The task ends early if the lease is lost, or if the key was not created.
+            let _ = leave.send(Leave { report, release });
+        }
+        left
     }
 }
 
@@ -84,7 +112,7 @@ async fn own_key(
     entry: &Entry,
     lease: &Lease,
     report: oneshot::Sender<Result<Entered, WriteError>>,
-    left: oneshot::Receiver<oneshot::Sender<Left>>,
+    left: oneshot::Receiver<Leave>,
 ) {
     let entered = enter(client, entry, entry.transaction()).await;
     let deletion = match &entered {
@@ -99,9 +127,9 @@ async fn own_key(
     let _ = report.send(entered);
 
     let Some(deletion) = deletion else { return };
-    let mut report = tokio::select! {
-        report = left => report.ok(),
-        () = lease.lost() => None,
+    let (mut report, _release) = tokio::select! {
+        Ok(leave) = left => (Some(leave.report), leave.release),
+        () = lease.lost() => (None, client.releases.begin()),
     };
     loop {
         let left = match write(client, deletion.clone()).await {

@@ -6,7 +6,8 @@ use std::sync::Arc;
 
 use raft_core::Incarnation;
 use raft_kv_store::{Item, ItemId};
-use raft_log::{FileHandle, Files, FlippedBit};
+use raft_log::salvage::FlippedBit;
+use raft_log::{FileHandle, Files};
 
 use super::STAGED;
 use super::file::{DataFile, Record};

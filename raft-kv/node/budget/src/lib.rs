@@ -1,4 +1,11 @@
-#![doc = include_str!("../README.md")]
+//! Limits the memory that a node uses for its clients, and shares it fairly among them. A
+//! [`Budget`] is a fixed amount of memory for one purpose, such as replies.
+//!
+//! This crate is internal, and has no stable API. Its README has an example.
+
+#[cfg(doctest)]
+#[doc = include_str!("../README.md")]
+struct Readme;
 
 #[cfg(test)]
 mod tests;
@@ -285,6 +292,7 @@ impl State {
 
 /// Memory that a connection holds until this is dropped.
 #[derive(Debug)]
+#[must_use = "the capacity is free again as soon as the permit is dropped"]
 pub struct Permit {
     account: Account,
     bytes: usize,

@@ -60,6 +60,7 @@ impl<E: AppError> fmt::Debug for BackupFailure<E> {
 /// restore. Write them to a file with the `BackupWriter` of `raft-node-machine`.
 ///
 /// The node discards the backup if no chunk is requested for 30 seconds.
+#[must_use = "the backup ends as soon as the stream is dropped"]
 pub struct BackupStream<P: Protocol, X: Extension<P> = ()> {
     client: Client<P, X>,
     /// The time limit for each chunk.

@@ -19,7 +19,7 @@ pub enum DirectoryError {
         /// The data directory.
         dir: PathBuf,
         /// The cause.
-        source: OpenError,
+        r#source: OpenError,
     },
     /// The data directory is corrupt, and was not repaired.
     #[error("data directory {} is corrupt: {damage}. {why}", dir.display())]
@@ -57,7 +57,7 @@ pub enum DirectoryError {
         /// The data directory.
         dir: PathBuf,
         /// The cause.
-        source: DecodeError,
+        r#source: DecodeError,
     },
     /// The directory contains the log of another program.
     #[error("data directory {} holds a log of another program: {source}; choose another directory", dir.display())]
@@ -65,7 +65,7 @@ pub enum DirectoryError {
         /// The data directory.
         dir: PathBuf,
         /// The cause.
-        source: DecodeError,
+        r#source: DecodeError,
     },
     /// The snapshot before the first log entry cannot be read.
     #[error("data directory {}: cannot read the snapshot at {last}, which the log depends on: {source}; replace this node, using an empty directory", dir.display())]
@@ -75,7 +75,7 @@ pub enum DirectoryError {
         /// The last entry in the snapshot.
         last: LogId,
         /// The cause.
-        source: std::io::Error,
+        r#source: std::io::Error,
     },
     /// The snapshot that precedes the log refers to data that is missing from other files, even
     /// after a repair.
@@ -86,7 +86,7 @@ pub enum DirectoryError {
         /// The last entry in the snapshot.
         last: LogId,
         /// What is missing.
-        source: Box<MissingParts>,
+        r#source: Box<MissingParts>,
     },
     /// The state machine does not support the state in the snapshot, or the database does not
     /// belong to the log.
@@ -95,7 +95,7 @@ pub enum DirectoryError {
         /// The data directory.
         dir: PathBuf,
         /// The cause.
-        source: std::io::Error,
+        r#source: std::io::Error,
     },
     /// A backup cannot be restored into this directory, because it is not empty.
     #[error("data directory {} is not empty; choose a new one, or move this one away", dir.display())]
@@ -115,7 +115,7 @@ pub enum DirectoryError {
         /// The data directory.
         dir: PathBuf,
         /// The cause.
-        source: std::io::Error,
+        r#source: std::io::Error,
     },
     /// The directory was restored for a cluster with other initial members.
     #[error("data directory {} was restored for a new cluster of {initial_members}, but this node was started with {given}; use the same list, or none", dir.display())]
@@ -133,7 +133,7 @@ pub enum DirectoryError {
         /// The data directory.
         dir: PathBuf,
         /// The cause.
-        source: DiskError,
+        r#source: DiskError,
     },
     /// The node has halted because of a split brain, and an operator has to decide about its data.
     /// The directory is unchanged.

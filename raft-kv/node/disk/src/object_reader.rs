@@ -5,8 +5,9 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
+use raft_log::salvage::Remains;
 use raft_log::{
-    Files, OwnedRecord, RecordId, Remains, SnapshotId, SnapshotReadError, SnapshotReader, Snapshots,
+    Files, OwnedRecord, RecordId, SnapshotId, SnapshotReadError, SnapshotReader, Snapshots,
 };
 use raft_node_machine::wire::SnapshotFile;
 use raft_node_replica::convert::snapshot_id;

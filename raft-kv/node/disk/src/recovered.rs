@@ -18,17 +18,17 @@ pub enum DiskError {
         /// The stored value.
         what: &'static str,
         /// What is wrong with it.
-        source: DecodeError,
+        r#source: DecodeError,
     },
     /// The log is inconsistent: it has only some of the values that a node always writes together.
     #[error("the log is inconsistent: it contains {0}")]
     Partial(&'static str),
     /// A membership could not be read.
     #[error("a membership in the log cannot be read: {0}")]
-    Read(#[from] raft_log::ReadError),
+    Read(raft_log::ReadError),
     /// The header of the snapshot could not be read.
     #[error("the snapshot cannot be read: {0}")]
-    Snapshot(#[source] std::io::Error),
+    Snapshot(std::io::Error),
     /// The snapshot belongs to another cluster.
     #[error("the snapshot is of cluster {found}, and the data directory of {stored}")]
     SnapshotOfOtherCluster {
@@ -37,6 +37,12 @@ pub enum DiskError {
         /// The cluster in the snapshot.
         found: ClusterId,
     },
+}
+
+impl From<raft_log::ReadError> for DiskError {
+    fn from(error: raft_log::ReadError) -> Self {
+        Self::Read(error)
+    }
 }
 
 impl DiskError {

@@ -4,7 +4,8 @@
 use std::path::Path;
 
 use raft_core::{Index, LogId, MemberId, Membership, NodeId};
-use raft_log::{Damage, End, Files, OpenError, Options, Salvage};
+use raft_log::salvage::{End, Salvage};
+use raft_log::{Damage, Files, OpenError, Options};
 use raft_node_machine::wire::read_snapshot_head;
 use raft_node_protocol::StateKind;
 use raft_node_replica::wire::{self, Fallback, Metadata};

@@ -4,7 +4,8 @@ use std::collections::BTreeSet;
 use std::path::Path;
 
 use raft_log::inspect::Inspection;
-use raft_log::{Damage, Files, OpenError, OsFiles, Salvage, SnapshotReadError, SnapshotReader};
+use raft_log::salvage::Salvage;
+use raft_log::{Damage, Files, OpenError, OsFiles, SnapshotReadError, SnapshotReader};
 use raft_node_protocol::FileKind;
 pub use raft_node_replica::FoundDamage;
 

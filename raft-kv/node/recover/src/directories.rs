@@ -5,7 +5,8 @@ use std::path::{Path, PathBuf};
 
 use raft_core::{ClusterId, Entry, Index, LogId, MemberId, Membership, Payload};
 use raft_log::inspect::{InspectError, Inspection, ReadOnly};
-use raft_log::{Files, FlippedBit, OpenError, RecordId, Recovery, Remains, Salvage, SnapshotCopy};
+use raft_log::salvage::{FlippedBit, Remains, Salvage, SnapshotCopy};
+use raft_log::{Files, OpenError, RecordId, Recovery};
 use raft_node_disk::{is_other_version, members_file, safe_metadata};
 use raft_node_machine::wire::{self, SnapshotHead};
 use raft_node_protocol::StateKind;

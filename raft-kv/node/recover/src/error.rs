@@ -33,7 +33,7 @@ pub enum RecoverError {
         /// The snapshot or the entry.
         what: String,
         /// What is wrong.
-        source: Box<dyn Error + Send + Sync>,
+        r#source: Box<dyn Error + Send + Sync>,
     },
     /// A directory belongs to a different kind of state machine.
     #[error("{}: it holds {stored}, and cannot be recovered as {expected}", dir.display())]
@@ -51,7 +51,7 @@ pub enum RecoverError {
         /// The directory.
         dir: PathBuf,
         /// The cause.
-        source: DecodeError,
+        r#source: DecodeError,
     },
     /// The node that owns this directory never joined a cluster.
     #[error("{}: {NOT_FORMED}", .0.display())]

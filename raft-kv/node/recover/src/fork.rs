@@ -4,7 +4,8 @@
 use std::collections::BTreeSet;
 
 use raft_core::{Index, LogId};
-use raft_log::{Files, RecordId, Remains};
+use raft_log::salvage::Remains;
+use raft_log::{Files, RecordId};
 
 use super::directories::Directories;
 use super::log::{READ_BYTES, contradicts};

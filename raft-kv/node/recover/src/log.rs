@@ -12,7 +12,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use raft_core::{Entry, Index, LogId, NodeId};
-use raft_log::{Files, FlippedBit, OwnedRecord, RecordId, Run};
+use raft_log::salvage::{FlippedBit, Run};
+use raft_log::{Files, OwnedRecord, RecordId};
 use raft_node_replica::convert;
 use raft_node_replica::route::{Inventories, OwnLog};
 use raft_node_replica::wire::{EntryRun, Inventory};

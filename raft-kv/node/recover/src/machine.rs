@@ -3,7 +3,8 @@
 use std::path::{Path, PathBuf};
 
 use raft_core::LogId;
-use raft_log::{Files, OsFiles, SnapshotCopy};
+use raft_log::salvage::SnapshotCopy;
+use raft_log::{Files, OsFiles};
 use raft_node_machine::backup_file::{EncodedState, Summary};
 use raft_node_machine::wire::read_snapshot_head;
 use raft_node_machine::{

@@ -1,7 +1,8 @@
 //! Passes the entries after a snapshot to a state, and reports how far that has led.
 
 use raft_core::{Entry, LogId, Payload, Snapshot};
-use raft_log::{Files, FlippedBit};
+use raft_log::Files;
+use raft_log::salvage::FlippedBit;
 use raft_node_machine::StateMachine;
 use raft_node_machine::wire::{self, SnapshotHead};
 use raft_node_replica::Fatal;

@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use raft_core::{Index, LogId, MemberId, Membership};
-use raft_log::FlippedBit;
+use raft_log::salvage::FlippedBit;
 
 /// Which files and log entries a recovered backup was built from.
 #[derive(Clone, Debug)]

@@ -109,7 +109,13 @@ pub enum InitialMembersError {
     SameAddress(NodeId, NodeId, String),
     /// The nodes do not make a valid membership.
     #[error("`cluster` is not a valid list of members: {0}")]
-    Membership(#[from] raft_core::MembershipError),
+    Membership(raft_core::MembershipError),
+}
+
+impl From<raft_core::MembershipError> for InitialMembersError {
+    fn from(error: raft_core::MembershipError) -> Self {
+        Self::Membership(error)
+    }
 }
 
 /// Checks that a list of initial members contains `node` and makes a valid membership.

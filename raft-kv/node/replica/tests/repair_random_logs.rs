@@ -8,7 +8,8 @@ use std::path::{Path, PathBuf};
 
 use fastrand::Rng;
 use raft_core::{LogId, NodeId};
-use raft_log::{Batch, Log, Options, Record, RecordId, Remains, SUPERBLOCK, Salvage};
+use raft_log::salvage::{Remains, Salvage};
+use raft_log::{Batch, Log, Options, Record, RecordId, SUPERBLOCK};
 use raft_log_sim::SimDisk;
 use raft_node_replica::route::{Inventories, OwnLog};
 use raft_node_replica::wire::{EntryRun, Inventory, ListedSnapshot};

@@ -38,8 +38,9 @@ pub struct NodeConfig {
     /// Address to listen on, as `host:port`. `[::]` means all IPv6 and IPv4 addresses, and works
     /// even on a machine without IPv6.
     pub listen: String,
-    /// Directory for the log and the snapshots. It is created if it does not exist. No other node
-    /// may use it.
+    /// Directory for the log and the snapshots. It is created if it does not exist. At the first
+    /// start, it must be empty, so keep the application's own files elsewhere. No other node may
+    /// use it.
     pub data_dir: PathBuf,
     /// The initial members with their addresses, including this node, like etcd's
     /// `--initial-cluster`. They bootstrap the cluster if the data directory is new. On later
@@ -191,7 +192,7 @@ pub enum NodeConfigError {
     ReadmitAfter(Duration),
     /// The size of the log files is invalid.
     #[error("`segment_bytes`: {0}")]
-    Segments(#[from] raft_log::OptionsError),
+    Segments(raft_log::OptionsError),
     /// Other machines can reach the listen address, but neither `tls_dir` nor `insecure` is set.
     #[error(
         "{0} can be reached by others: set `tls_dir`, or `insecure` to let anyone read and change everything"
@@ -233,6 +234,12 @@ pub enum NodeConfigError {
         /// The problem.
         error: AddressError,
     },
+}
+
+impl From<raft_log::OptionsError> for NodeConfigError {
+    fn from(error: raft_log::OptionsError) -> Self {
+        Self::Segments(error)
+    }
 }
 
 /// The text is not an address of the form `host:port`, or of the form that a transport needs.

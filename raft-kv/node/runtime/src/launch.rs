@@ -97,7 +97,7 @@ struct Loaded<S: Service> {
 
 /// Starts a node. Must be called in a tokio runtime.
 pub(crate) async fn launch<S: Service>(
-    config: NodeConfig,
+    mut config: NodeConfig,
     application: Application<S>,
 ) -> Result<Running<S>, StartError> {
     let Application {
@@ -114,6 +114,12 @@ pub(crate) async fn launch<S: Service>(
         (Some(_), false) => &["http/1.1"],
         (None, _) => &[],
     };
+
+    // The process may change its working directory later. If the path cannot be resolved, opening
+    // the directory reports why.
+    if let Ok(data_dir) = std::path::absolute(&config.data_dir) {
+        config.data_dir = data_dir;
+    }
 
     let (security, addresses) = check_settings(&config, versions).await?;
     let security = Arc::new(security);
@@ -621,7 +627,7 @@ pub enum StartError {
     Replica(#[from] ReplicaError),
     /// The node cannot listen on its address. The message names a field of [`NodeConfig`].
     #[error("{0}; {advice}", advice = listen_advice(.0))]
-    Listen(#[from] BindError),
+    Listen(BindError),
     /// The application's state type cannot decode a snapshot of its own initial state.
     #[error(transparent)]
     State(#[from] StateError),
@@ -645,6 +651,12 @@ pub enum StartError {
     /// The node has stopped before the cluster was ready.
     #[error(transparent)]
     Stopped(#[from] Exit),
+}
+
+impl From<BindError> for StartError {
+    fn from(error: BindError) -> Self {
+        Self::Listen(error)
+    }
 }
 
 /// What to do if a node cannot listen on its address.

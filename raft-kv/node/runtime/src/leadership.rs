@@ -12,6 +12,7 @@ use crate::monitoring::status::ClusterView;
 /// `as_leader`, which ties them to this term. Pass the [fencing token](Self::fencing_token) to
 /// external systems, so that they can reject a stale leader.
 #[derive(Clone, Debug)]
+#[must_use = "without it, the caller does not notice the loss of leadership"]
 pub struct Leadership {
     term: Term,
     view: watch::Receiver<ClusterView>,

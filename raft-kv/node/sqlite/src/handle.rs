@@ -39,6 +39,7 @@ const RETRY_PAUSE: Duration = Duration::from_millis(200);
 ///
 /// [`control`](Self::control) provides administration, such as membership changes.
 #[derive(Clone, Debug)]
+#[must_use = "the node stops as soon as its last handle is dropped"]
 pub struct Sqlite {
     node: DatabaseHandle<Engine>,
     extensions: Extensions,
@@ -52,6 +53,10 @@ impl Sqlite {
     /// [`NodeConfig::joining`], it is when the node was added.
     ///
     /// The node logs with `tracing` what it waits for. If the future is dropped, the node stops.
+    ///
+    /// A node whose start was cancelled stops in the background, and holds its directory until
+    /// then. For a timeout, use [`start_without_waiting`](Self::start_without_waiting) and
+    /// [`ready`](Self::ready) instead, so that you can wait for [`ended`](Self::ended).
     ///
     /// # Errors
     /// The node cannot start, see [`StartError`].
@@ -116,7 +121,6 @@ impl Sqlite {
     /// Returns a handle with this timeout for each request, including its retries. The default is
     /// 10 s. A read that has run for this long fails with [`Error::Limit`]. A write that has begun
     /// is ended only by the [step limit](Self::step_limit).
-    #[must_use]
     pub fn timeout(&self, timeout: Duration) -> Self {
         Self {
             node: self.node.timeout(timeout),
@@ -134,7 +138,6 @@ impl Sqlite {
     ///
     /// In a write, long values cost further steps: in functions such as `LIKE` and `replace`, in
     /// recursive statements, and as parameters that are not just stored.
-    #[must_use]
     pub fn step_limit(&self, steps: u32) -> Self {
         Self {
             limits: Limits {
@@ -152,7 +155,6 @@ impl Sqlite {
     /// The default is a fifth of the file system that has this node's data directory. Set less if
     /// other data shares it, or if another member has a smaller disk. While a write runs, it needs
     /// two further copies of each page that it changes.
-    #[must_use]
     pub fn quota(&self, bytes: u64) -> Self {
         Self {
             limits: Limits {
@@ -170,7 +172,6 @@ impl Sqlite {
     /// If this node is not the leader in `term`, they fail with [`NodeError::NotLeader`]. A request
     /// that is already in the log when the node loses its leadership fails with
     /// [`NodeError::Unknown`].
-    #[must_use]
     pub fn as_leader(&self, term: Term) -> Self {
         Self {
             node: self.node.as_leader(term),

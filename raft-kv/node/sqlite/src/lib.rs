@@ -1,6 +1,34 @@
 //! SQLite, replicated with Raft. [`Sqlite`] is the entry point.
 //!
+// These definitions replace the links of README.md, which lead to files in the repository.
+//! [GUIDE.md#build-a-service]: #other-documents
+//! [GUIDE.md#deployment]: #other-documents
+//! [GUIDE.md#replace-a-dead-node]: #other-documents
+//! [GUIDE.md#testing]: #other-documents
+//! [docs/databases.md]: #other-documents
+//! [docs/sqlite.md]: #other-documents
+//! [docs/sqlite.md#disk-space]: #other-documents
+//! [docs/sqlite.md#full-text-search]: #other-documents
+//! [docs/sqlite.md#import-restore-and-export]: #other-documents
+//! [docs/sqlite.md#inconsistent-indexes]: #other-documents
+//! [docs/sqlite.md#limits]: #other-documents
+//! [docs/sqlite.md#migrations]: #other-documents
+//! [docs/sqlite.md#sqlite-versions-and-upgrades]: #other-documents
+//! [docs/sqlite.md#step-cost-of-large-values]: #other-documents
+//! [docs/sqlite.md#unbounded-resource-use]: #other-documents
+//! [docs/sqlite.md#unsupported-sql-in-writes]: #other-documents
+//! [docs/sqlite.md#user-defined-functions-and-collations]: #other-documents
+//!
 #![doc = include_str!("../README.md")]
+//!
+//! # Other documents
+//!
+//! Some links on this page refer to these files in the repository:
+//!
+//! - `docs/databases.md`
+//! - `docs/sqlite.md`
+//! - `raft-kv/node/GUIDE.md`, which is also the module `guide` of raft-node
+#![warn(missing_debug_implementations)]
 
 // What programs use.
 mod error;

@@ -20,7 +20,7 @@ async fn a_rolling_upgrade_enables_a_function_and_compares_the_states() {
     cluster.configure(|config| config.compare_interval = Duration::from_hours(24));
     cluster.start_all(Sqlite::start).await.unwrap();
     let db = cluster.start(1, start_new).await.unwrap();
-    cluster.start(2, start_new).await.unwrap();
+    let _ = cluster.start(2, start_new).await.unwrap();
 
     assert_eq!(numbers(&db, "SELECT twice(1)").await, [2]);
     let error = db.migrate(&[MIGRATION]).await.unwrap_err();
@@ -51,7 +51,7 @@ async fn a_rolling_upgrade_enables_a_function_and_compares_the_states() {
 async fn a_member_that_returns_without_a_function_stops_until_it_has_it() {
     let mut cluster = Cluster::new(3).without_snapshots();
     cluster.start_all(Sqlite::start).await.unwrap();
-    cluster.start(1, start_new).await.unwrap();
+    let _ = cluster.start(1, start_new).await.unwrap();
     let db = cluster.start(2, start_new).await.unwrap();
     cluster.stop(3).await;
     db.migrate(&[MIGRATION]).await.unwrap();

@@ -3,12 +3,12 @@
 use std::time::Duration;
 
 use raft_node_client::machine::{Ask, End};
-use raft_node_client::{Client, Options};
+use raft_node_client::{BackupFailure, Client, Options};
 use raft_node_protocol::{Admin, Opaque};
 use tokio::time::sleep;
 
-use super::{Cluster, ClusterError, PAUSE, wait_for};
-use crate::{NodeControl, NodeId, NodeInfo, ProblemKind};
+use super::{Cluster, ClusterError, PAUSE, TIMEOUT, wait_for};
+use crate::{MemberKind, NodeControl, NodeId, NodeInfo, ProblemKind};
 
 /// The most entries that the cluster writes to cause a snapshot.
 const FILLING_MAX: u64 = 1000;
@@ -18,17 +18,35 @@ const COMPARISON_PAUSE: Duration = Duration::from_millis(200);
 
 /// Checks across all running nodes. Each check fails if a node has stopped unexpectedly.
 impl Cluster {
-    /// Checks that the nodes can take a [`snapshot`](Self::snapshot), and then
-    /// [compares](Self::compare) their states.
+    /// Checks that the nodes have the same state, and that their snapshots restore to that state.
     ///
-    /// The snapshot is skipped if the test has [disabled snapshots](Self::without_snapshots), or if
-    /// no node can reach a majority of the members.
+    /// 1. The nodes take a [`snapshot`](Self::snapshot), and are [compared](Self::compare).
+    /// 2. The leader takes a backup, and verifies that it can be read.
+    /// 3. One follower is partitioned until it needs a snapshot. After it has installed the
+    ///    snapshot, the nodes are compared again. **This step is skipped unless there is a quorum
+    ///    without that follower**, so run at least three nodes.
+    ///
+    /// Only the comparison is made if the test has [disabled snapshots](Self::without_snapshots).
+    /// During a rolling upgrade, steps 2 and 3 are skipped.
     ///
     /// # Errors
-    /// The snapshot or the comparison has failed.
+    /// A snapshot cannot be taken or restored, or a comparison has failed.
     pub async fn check(&self) -> Result<(), ClusterError> {
         self.snapshot_if_possible().await?;
-        self.compare().await
+        self.compare().await?;
+
+        let (id, leader) = self.find_leader().await?;
+        let with_version = wait_for("an upgrade", self.nodes_with_version_in_force(id, leader));
+        let is_upgrading = with_version.await?.len() < self.running.len();
+        if is_upgrading || self.node_without_snapshots().is_some() {
+            return Ok(());
+        }
+
+        self.verify_backup(id).await?;
+        match self.spare_follower(id, leader).await? {
+            Some(follower) => self.verify_installation(follower).await,
+            None => Ok(()),
+        }
     }
 
     /// Checks that all running nodes have the same state, as `raft-cli check` does.
@@ -112,6 +130,75 @@ impl Cluster {
         Ok(())
     }
 
+    /// Fetches a backup to its end. The node sends the end only if the state restores.
+    async fn verify_backup(&self, leader: NodeId) -> Result<(), ClusterError> {
+        let fetch = async {
+            let mut backup = self.client_of(leader).timeout(TIMEOUT).backup().await?;
+            while backup.next().await?.is_some() {}
+            Ok(())
+        };
+        fetch
+            .await
+            .map_err(|error: BackupFailure| ClusterError::Snapshot {
+                node: leader,
+                why: error.to_string(),
+            })
+    }
+
+    /// A running follower or learner without which the running voters are still a quorum.
+    async fn spare_follower(
+        &self,
+        id: NodeId,
+        leader: &NodeControl,
+    ) -> Result<Option<NodeId>, ClusterError> {
+        let members = leader.status().await?.members;
+        let voters = members
+            .iter()
+            .filter(|member| member.kind == MemberKind::Voter);
+        let voters: Vec<NodeId> = voters.map(|member| member.id).collect();
+
+        let is_spare = |follower: &NodeId| {
+            let remains = |voter: &&NodeId| *voter != follower && self.running.contains_key(voter);
+            *follower != id && voters.iter().filter(remains).count() > voters.len() / 2
+        };
+        Ok(self.running.keys().copied().rfind(is_spare))
+    }
+
+    /// Lets a follower fall behind the log, and checks its state after it has caught up.
+    async fn verify_installation(&self, follower: NodeId) -> Result<(), ClusterError> {
+        let saved_links = self.network.save_links();
+        self.isolate(follower);
+        self.snapshot().await?;
+        drop(saved_links);
+
+        let (_, leader) = self.find_leader().await?;
+        let applied = leader.status().await?.applied;
+        wait_for("a follower to install a snapshot", async {
+            while let Some(status) = self.statuses(&[follower]).await?.pop()
+                && status.applied < applied
+            {
+                if has_failed_task(&status) {
+                    return Err(ClusterError::Installation {
+                        node: follower,
+                        why: status.problems_text(),
+                    });
+                }
+                sleep(PAUSE).await;
+            }
+            Ok(())
+        })
+        .await?;
+
+        // The states were equal before, so a difference comes from the snapshot.
+        self.compare().await.map_err(|error| match error {
+            ClusterError::Different(_) => ClusterError::Installation {
+                node: follower,
+                why: "its state now differs from the state of the other nodes".into(),
+            },
+            other => other,
+        })
+    }
+
     fn node_without_snapshots(&self) -> Option<NodeId> {
         let mut running = self.running.keys().copied();
         running.find(|id| self.config(*id).snapshot_every > FILLING_MAX)
@@ -152,8 +239,7 @@ impl Cluster {
         behind.retain(|status| status.first <= index);
 
         for status in &behind {
-            let mut problems = status.problems.iter();
-            if problems.any(|problem| problem.kind == ProblemKind::TaskFailed) {
+            if has_failed_task(status) {
                 return Err(ClusterError::Snapshot {
                     node: status.id,
                     why: status.problems_text(),
@@ -216,4 +302,9 @@ impl Cluster {
         }
         Client::connect([&config.listen], options).expect("a running node has a valid address")
     }
+}
+
+fn has_failed_task(status: &NodeInfo) -> bool {
+    let mut problems = status.problems.iter();
+    problems.any(|problem| problem.kind == ProblemKind::TaskFailed)
 }

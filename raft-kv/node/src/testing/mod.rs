@@ -39,6 +39,7 @@ const SNAPSHOT_EVERY: u64 = 10;
 /// # Panics
 /// Methods panic for an id that the cluster does not have.
 #[derive(Debug)]
+#[must_use = "the nodes stop as soon as the cluster is dropped"]
 pub struct Cluster {
     configs: BTreeMap<NodeId, NodeConfig>,
     /// The nodes that the test has started and not stopped.
@@ -73,6 +74,14 @@ pub enum ClusterError {
         /// The reason.
         why: String,
     },
+    /// A node cannot restore the state from the snapshot of another node.
+    #[error("node {} cannot restore a snapshot: {why}", .node.0)]
+    Installation {
+        /// The node.
+        node: NodeId,
+        /// The reason.
+        why: String,
+    },
     /// The nodes have different states.
     #[error("the nodes differ, so `apply` is not deterministic: {}", describe(.0))]
     Different(Box<Comparison>),
@@ -99,7 +108,6 @@ impl Cluster {
     ///
     /// # Panics
     /// If no temporary directory can be created.
-    #[must_use]
     pub fn new(size: u64) -> Self {
         let mut cluster = Self {
             configs: BTreeMap::new(),
@@ -124,7 +132,6 @@ impl Cluster {
     }
 
     /// Turns the early snapshots off, so that a restart applies the old commands again.
-    #[must_use]
     pub fn without_snapshots(mut self) -> Self {
         self.configure(|config| config.snapshot_every = u64::MAX);
         self

@@ -60,12 +60,33 @@ impl Network {
         self.0.send_modify(|topology| topology.cuts.extend(links));
     }
 
+    /// Returns a guard that reverts all later changes of the links.
+    pub(super) fn save_links(&self) -> SavedLinks<'_> {
+        SavedLinks {
+            network: self,
+            cuts: self.0.borrow().cuts.clone(),
+        }
+    }
+
     pub(super) fn heal(&self) {
         self.0.send_modify(|topology| topology.cuts.clear());
     }
 
     pub(super) fn is_cut(&self, one: NodeId, other: NodeId) -> bool {
         self.0.borrow().cuts.contains(&(one, other))
+    }
+}
+
+/// Restores the links of a network when it is dropped.
+pub(super) struct SavedLinks<'a> {
+    network: &'a Network,
+    cuts: BTreeSet<(NodeId, NodeId)>,
+}
+
+impl Drop for SavedLinks<'_> {
+    fn drop(&mut self) {
+        let cuts = std::mem::take(&mut self.cuts);
+        self.network.0.send_modify(|topology| topology.cuts = cuts);
     }
 }
 

@@ -3,6 +3,7 @@
 use std::sync::atomic::Ordering;
 
 use raft_node::database::Fault;
+use raft_node::testing::ClusterError;
 use raft_node::{Exit, Fatal, NodeInfo};
 
 use super::cluster::Cluster;
@@ -127,5 +128,27 @@ async fn a_panic_of_a_read_ends_only_the_caller() {
     assert!(read.await.unwrap_err().is_panic());
 
     cluster.increment(0).await;
+    cluster.assert_counts().await;
+}
+
+#[tokio::test]
+async fn a_check_finds_an_image_that_does_not_restore() {
+    let cluster = Cluster::new(1).started().await;
+    *cluster.faults[0].image.lock().unwrap() = Some(b"not a database".to_vec());
+
+    let error = cluster.nodes.check().await.unwrap_err();
+    assert!(matches!(error, ClusterError::Snapshot { .. }), "{error}");
+}
+
+#[tokio::test]
+async fn a_check_lets_a_follower_install_an_image() {
+    let cluster = Cluster::new(3).started().await;
+    let before = [0, 1, 2].map(|node| cluster.copies_opened(node));
+
+    cluster.nodes.check().await.unwrap();
+
+    // The leader opens a copy too, to verify its backup.
+    let has_opened_one = |node: &usize| cluster.copies_opened(*node) > before[*node];
+    assert!((0..3).filter(has_opened_one).count() >= 2);
     cluster.assert_counts().await;
 }

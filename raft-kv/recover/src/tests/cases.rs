@@ -627,7 +627,7 @@ fn a_start_reuses_a_compacted_segment_if_the_disk_has_no_space_for_another() {
     options.identity = peek_identity_with(disk, &dir(0)).unwrap().unwrap();
     options.defers_cleanup = true;
     for _ in 0..100 {
-        Log::open_with(disk.clone(), &dir(0), options.clone()).unwrap();
+        let _ = Log::open_with(disk.clone(), &dir(0), options.clone()).unwrap();
     }
 
     assert!(disk.files().contains(&next), "no start has begun a segment");

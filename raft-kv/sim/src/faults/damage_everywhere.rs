@@ -4,7 +4,8 @@ use std::path::Path;
 use std::time::Duration;
 
 use fastrand::Rng;
-use raft_log::{End, SUPERBLOCK, Salvage, SnapshotId};
+use raft_log::salvage::{End, Salvage};
+use raft_log::{SUPERBLOCK, SnapshotId};
 use raft_log_sim::{SimDisk, records};
 
 use super::Fault;

@@ -295,7 +295,7 @@ pub(crate) struct Flags {
     )]
     pub(crate) log_format: LogFormat,
     /// Append an audit log to this file, as JSON lines that record who changed users, permissions,
-    /// membership and leadership
+    /// membership and leadership, and who requested backups
     #[arg(long, value_name = "FILE", env = "RAFT_KV_AUDIT_LOG")]
     pub(crate) audit_log: Option<PathBuf>,
     /// Also record key changes in the audit log, without values. This slows down writes

@@ -1,12 +1,12 @@
 //! What to type after an error that only this program can have. The advice that it shares with
 //! `raft-cli` is in [`raft_kv_command_line::advice`].
 
-use std::error::Error;
 use std::io;
 use std::path::Path;
 
 use raft_kv::{Exit, Fatal, NodeConfigError, NodeStartError, StartError};
 use raft_kv_command_line::quoting::quote_path;
+use raft_log::OpenError;
 use raft_node_disk::verify::Findings;
 use raft_node_disk::{DirectoryError, NoRepair};
 use raft_node_replica::bootstrap::BootstrapError;
@@ -46,11 +46,18 @@ fn for_halt(data_dir: &Path) -> String {
 }
 
 /// Whether the cause of an error is that the operating system has denied access.
-fn is_permission_denied(error: &(dyn Error + 'static)) -> bool {
-    match error.downcast_ref::<io::Error>() {
-        Some(error) => error.kind() == io::ErrorKind::PermissionDenied,
-        None => error.source().is_some_and(is_permission_denied),
-    }
+fn is_permission_denied(error: &DirectoryError) -> bool {
+    let cause = match error {
+        DirectoryError::Open {
+            source: OpenError::Io(failure),
+            ..
+        } => &failure.source,
+        DirectoryError::Snapshot { source, .. }
+        | DirectoryError::OtherState { source, .. }
+        | DirectoryError::RestoredState { source, .. } => source,
+        _ => return false,
+    };
+    cause.kind() == io::ErrorKind::PermissionDenied
 }
 
 /// For a node that has stopped by itself.

@@ -16,7 +16,7 @@ pub enum StoreSnapshotError {
         /// The position in the snapshot.
         place: StoreSnapshotPosition,
         /// The error of the reader.
-        source: io::Error,
+        r#source: io::Error,
     },
     /// A later release has written the snapshot in a newer format.
     #[error(

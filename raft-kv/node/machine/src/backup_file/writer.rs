@@ -49,14 +49,20 @@ pub enum BackupWriteError {
         /// The operation.
         what: &'static str,
         /// The error of the operating system.
-        source: io::Error,
+        r#source: io::Error,
     },
     /// The written file could not be verified.
     #[error("the new file could not be read back and was removed: {0}")]
-    Verify(#[from] BackupError),
+    Verify(BackupError),
     /// The backup was saved, but only a newer release can verify its content.
     #[error("the backup was saved, but its content is not verified: {0}")]
     SavedUnverified(NewerBackup),
+}
+
+impl From<BackupError> for BackupWriteError {
+    fn from(error: BackupError) -> Self {
+        Self::Verify(error)
+    }
 }
 
 impl fmt::Debug for BackupWriteError {

@@ -170,7 +170,7 @@ impl FormedDisk {
 pub enum ReplicaError {
     /// The settings are invalid.
     #[error("the settings are invalid: {0}")]
-    Config(#[from] ConfigError),
+    Config(ConfigError),
     /// The list of nodes for the bootstrap is invalid.
     #[error(transparent)]
     InitialMembers(#[from] InitialMembersError),
@@ -186,7 +186,19 @@ pub enum ReplicaError {
     },
     /// The persistent Raft state is inconsistent: `raft-core` cannot have written it.
     #[error("the content of the data directory is inconsistent: {0}")]
-    Recover(#[from] RecoverError),
+    Recover(RecoverError),
+}
+
+impl From<ConfigError> for ReplicaError {
+    fn from(error: ConfigError) -> Self {
+        Self::Config(error)
+    }
+}
+
+impl From<RecoverError> for ReplicaError {
+    fn from(error: RecoverError) -> Self {
+        Self::Recover(error)
+    }
 }
 
 impl<B: Backend, W, R> Replica<B, W, R> {

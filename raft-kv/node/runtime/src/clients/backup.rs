@@ -18,12 +18,12 @@ use bytes::{Bytes, BytesMut};
 use raft_log::SnapshotEncoder;
 use raft_node_machine::StateSnapshot;
 use raft_node_machine::wire::{SnapshotHead, encode_snapshot_head};
-use raft_node_protocol::access::Caller;
+use raft_node_protocol::access::{AUDIT, Caller};
 use raft_node_protocol::{BACKUP_WINDOW, BackupChunk, Problem, ProblemKind, RequestError};
 use raft_node_replica::{Freshness, NotApplied};
 use tokio::sync::{Semaphore, mpsc, oneshot};
 use tokio::time::{Instant, sleep, timeout};
-use tracing::warn;
+use tracing::{info, warn};
 
 use super::admin::{ask, read};
 use super::metrics::Traffic;
@@ -149,7 +149,11 @@ impl Backups {
                     traffic.backed_up();
                 }
             };
+            let user = caller.user.clone();
             id = self.begin(inbox, caller, on_complete).await?;
+
+            // A backup discloses all data, even if the client does not fetch it to its end.
+            info!(target: AUDIT, user = %String::from_utf8_lossy(&user), action = "save backup");
         }
 
         let gone = || RequestError::Invalid("this backup has ended; start it again".to_owned());

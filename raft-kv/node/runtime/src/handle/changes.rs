@@ -16,6 +16,7 @@ use tokio::sync::{broadcast, watch};
 /// The stream ends whenever it might miss a command: the caller has fallen more than 256 commands
 /// behind, a snapshot has replaced the state, or the node has stopped or was removed. Then call
 /// `follow` again.
+#[must_use = "it reports nothing unless it is kept and awaited"]
 pub struct Changes {
     /// None after the end.
     poll: Option<Box<PollNext>>,

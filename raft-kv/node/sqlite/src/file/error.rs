@@ -48,7 +48,7 @@ pub enum FileError {
         /// The file.
         path: PathBuf,
         /// The error of the operating system.
-        source: io::Error,
+        r#source: io::Error,
     },
     /// The source is neither an SQLite file nor a backup, or the data directory cannot be created.
     #[error(transparent)]

@@ -164,7 +164,9 @@ impl Announcements {
             }
             SnapshotProgress::Complete => Ended::Complete,
             SnapshotProgress::DiskFull => Ended::Failed("the disk of the follower is full"),
-            SnapshotProgress::NotStored => Ended::Failed("the follower could not store it"),
+            SnapshotProgress::NotStored => {
+                Ended::Failed("the follower could not install it; see the logs of both nodes")
+            }
             SnapshotProgress::NotFound => {
                 // So this node's copy is damaged too. The backend finds its damage by reading.
                 if self.is_suspect(file) {

@@ -37,7 +37,7 @@ async fn a_new_migration_waits_for_the_end_of_an_upgrade() {
     let mut cluster = Cluster::new(3);
     let db = cluster.start_all(Sqlite::start).await.unwrap().remove(0);
     db.migrate(&MIGRATIONS[..1]).await.unwrap();
-    cluster.start(3, |it| start_old(it, &OPENED)).await.unwrap();
+    let _ = cluster.start(3, |it| start_old(it, &OPENED)).await.unwrap();
 
     let notes = db.control().overview().await.unwrap().notes;
     assert!(
@@ -53,7 +53,7 @@ async fn a_new_migration_waits_for_the_end_of_an_upgrade() {
     assert!(error.to_string().contains("node 3 runs"), "{error}");
     assert!(db.execute("INSERT INTO b VALUES (1)", ()).await.is_err());
 
-    cluster.start(3, Sqlite::start).await.unwrap();
+    let _ = cluster.start(3, Sqlite::start).await.unwrap();
     db.migrate(&MIGRATIONS).await.unwrap();
 }
 
