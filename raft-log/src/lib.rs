@@ -1,3 +1,5 @@
+//! A crash-safe write-ahead log. [`Log`] is the entry point.
+//!
 // These definitions replace the links of README.md, which lead to files in the repository.
 //! [docs/rollbacks.md]: #other-documents
 //! [raft-core/example/README.md]: #other-documents

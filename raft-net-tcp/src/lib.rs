@@ -1,3 +1,5 @@
+//! Frames over TCP. A [`Listener`] accepts connections, and a [`Client`] or a [`Peer`] opens them.
+//!
 // These definitions replace the links of README.md, which lead to files in the repository.
 //! [raft-core/example/README.md]: #other-documents
 //!

@@ -1,3 +1,5 @@
+//! A simulated disk for tests. [`SimDisk`] is the entry point.
+//!
 // These definitions replace the links of README.md, which lead to files in the repository.
 //! [raft-log]: raft_log
 //!
