@@ -95,9 +95,8 @@ pub(super) fn suggest_equivalent(mut error: Error, words: &[OsString]) -> Error 
         return error;
     };
     let Some(tip) = equivalent(&unknown, is_command, words) else {
-        // The parser would advise `-- --option`, which stores the option as a value, or runs it.
         if unknown.starts_with("--") {
-            error.remove(ContextKind::Suggested);
+            remove_separator_tip(&mut error, &unknown);
         }
         return error;
     };
@@ -109,6 +108,17 @@ pub(super) fn suggest_equivalent(mut error: Error, words: &[OsString]) -> Error 
         ContextValue::StyledStrs(vec![tip.into()]),
     );
     error
+}
+
+/// Removes the parser's tip to write `-- --option`, which would store the option as a value, or run
+/// it as a command.
+fn remove_separator_tip(error: &mut Error, option: &str) {
+    if let Some(ContextValue::StyledStrs(mut tips)) = error.remove(ContextKind::Suggested) {
+        tips.retain(|tip| !tip.to_string().contains(&format!("-- {option}")));
+        if !tips.is_empty() {
+            error.insert(ContextKind::Suggested, ContextValue::StyledStrs(tips));
+        }
+    }
 }
 
 /// What to do instead of a command line in which the parser does not know a word.

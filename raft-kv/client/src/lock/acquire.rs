@@ -117,6 +117,9 @@ impl Acquire {
     /// when it gets the lock. After that, renew it with [`Client::keep_alive`], and release the
     /// lock with [`Client::release_detached`].
     ///
+    /// This call ends the automatic renewals of `lease`, as [`Lease::into_id`] does. If the lock is
+    /// not acquired, the lease lives until it expires or is [revoked](Client::revoke).
+    ///
     /// Nothing reports the loss of a detached lock. Protect writes with its fencing token.
     ///
     /// ```no_run
