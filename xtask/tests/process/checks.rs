@@ -39,10 +39,10 @@ fn ci(parts: &str, cargo_script: &str, variables: &[(&str, &str)]) -> Report {
 fn a_failure_or_a_crash_stops_no_other_part() {
     let cargo = "case $1 in test) exit 1;; fmt) kill -9 $PPID;; esac";
 
-    let report = ci("doc,fmt,test", cargo, &[]);
+    let report = ci("clippy,fmt,test", cargo, &[]);
 
     assert!(!report.has_passed);
-    let results = ["test", "fmt", "doc"].map(|part| report.result(part));
+    let results = ["test", "fmt", "clippy"].map(|part| report.result(part));
     assert_eq!(results, ["FAILED", "FAILED", "ok"]);
     assert!(report.printed.ends_with("cargo xtask ci --only test,fmt\n"));
 }
