@@ -37,7 +37,10 @@ async fn a_new_migration_waits_for_the_end_of_an_upgrade() {
     let mut cluster = Cluster::new(3);
     let db = cluster.start_all(Sqlite::start).await.unwrap().remove(0);
     db.migrate(&MIGRATIONS[..1]).await.unwrap();
-    let _ = cluster.start(3, |it| start_old(it, &OPENED)).await.unwrap();
+    let _ = cluster
+        .start(3, |config| start_old(config, &OPENED))
+        .await
+        .unwrap();
 
     let notes = db.control().overview().await.unwrap().notes;
     assert!(
@@ -65,7 +68,10 @@ async fn a_member_that_was_down_fetches_the_result_of_a_migration() {
     cluster.stop(3).await;
     db.migrate(&MIGRATIONS).await.unwrap();
 
-    let late = cluster.start(3, |it| start_old(it, &OPENED)).await.unwrap();
+    let late = cluster
+        .start(3, |config| start_old(config, &OPENED))
+        .await
+        .unwrap();
 
     let applied = late.read(|reader| reader.read(LIMITS, schema::migrations));
     assert_eq!(applied.await.unwrap().unwrap(), MIGRATIONS);
