@@ -385,8 +385,12 @@ async fn the_certificate_of_a_removed_node_is_refused() {
     options.tls_dir = Some(certificate);
     let members = [leader, other].map(|id| nodes.cluster[&id].clone());
     let new = Client::connect(members, options).unwrap();
-    let refused = ReadError::Refused(RequestError::Unauthenticated);
-    assert_eq!(new.get("a").await.unwrap_err(), refused);
+    let new = new.timeout(SHORT_TIMEOUT);
+    until(async || {
+        let error = new.get("a").await.unwrap_err().to_string();
+        error.contains("a node that is not a member")
+    })
+    .await;
     let before = admin.access().await.unwrap();
     let access = before.access().unwrap();
     let set = new.set_access(before.version, &access).await;
@@ -396,6 +400,37 @@ async fn the_certificate_of_a_removed_node_is_refused() {
     let open = stolen.timeout(Duration::from_secs(1));
     open.put("a", "2").await.unwrap_err();
     assert_eq!(admin.get("a").await.unwrap().kv.unwrap().value, "1");
+}
+
+/// A node learns of its removal later than the leader, and passes requests on until then.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow; use cargo xtask test"]
+async fn valid_users_of_a_removed_node_get_no_denial() {
+    let nodes = Nodes::start(|config| config).await;
+    let certificates = nodes.ca.user("admin");
+    let admin = nodes.client(Some(certificates.clone()));
+    let leader = found(async || admin.leader().await).await;
+    let removed = 1 + leader.node % 3;
+    let remove = Admin::RemoveMember {
+        id: removed,
+        force: false,
+    };
+    soon(raw::admin(&admin, remove)).await.unwrap();
+
+    // This is how the removed node forwards the connection of a native client.
+    let of_node = nodes.certificates(&format!("node-{removed}"));
+    let forwarded = Raw::connect(&leader.address, &of_node, encode_hello("admin", None));
+    let mut forwarded = forwarded.await.unwrap();
+    forwarded.send(1, &read(KeyRange::Key("a".into()), 0)).await;
+    assert_eq!(forwarded.answer().await, None);
+
+    let address = nodes.cluster[&removed].clone();
+    let etcd_put = spawn_blocking(move || {
+        let node = Http::mutual_tls(&address, &certificates).unwrap();
+        node.post("/v3/kv/put", r#"{"key": "YQ=="}"#).unwrap()
+    });
+    let response = etcd_put.await.unwrap();
+    assert_eq!(response.status, 503, "{}", response.text());
 }
 
 /// Requests that the node has received before may wait for a long time.

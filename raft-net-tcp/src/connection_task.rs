@@ -205,7 +205,10 @@ impl ConnectionTask {
 
         // After the last frames, because `close` accepts none.
         if closed {
-            self.connection.close();
+            match queue.take_refusal() {
+                Some(refusal) => self.connection.refuse(refusal),
+                None => self.connection.close(),
+            }
         }
     }
 

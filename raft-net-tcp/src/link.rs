@@ -16,6 +16,7 @@ use crate::error::{CloseReason, SendError};
 use crate::frame::{Body, Frame};
 use crate::handshake::Hello;
 use crate::receive_queue::ReceiveQueue;
+use crate::refusal::Refusal;
 use crate::send_queue::{Overflow, SendQueue};
 use crate::transport::Security;
 
@@ -81,6 +82,11 @@ impl Sender {
     /// Closes the connection after all queued frames are sent.
     pub fn close(&self) {
         self.queue.close();
+    }
+
+    /// Like [`close`](Self::close), but tells the other side why.
+    pub fn close_with(&self, refusal: Refusal) {
+        self.queue.close_with(refusal);
     }
 
     /// Whether either side has closed the connection.

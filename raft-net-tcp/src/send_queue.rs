@@ -12,6 +12,7 @@ use tokio::sync::Notify;
 use crate::config::RoleConfig;
 use crate::error::SendError;
 use crate::frame::{Body, HEADER_BYTES, KIND_MAX};
+use crate::refusal::Refusal;
 use crate::sync::{WakerSlot, lock};
 
 /// What a full queue does with a new frame.
@@ -46,6 +47,8 @@ struct Inner {
     bytes: usize,
     body_bytes_max: u32,
     closed: bool,
+    /// Why the queue was closed, if the other side is to learn it.
+    refusal: Option<Refusal>,
     dropped: u64,
     /// The total size of all taken frames.
     drained_bytes: u64,
@@ -63,6 +66,7 @@ impl SendQueue {
                 // Until the limit of the other side is known.
                 body_bytes_max: limits.frame_bytes_max,
                 closed: false,
+                refusal: None,
                 dropped: 0,
                 drained_bytes: 0,
                 task: WakerSlot::default(),
@@ -218,6 +222,17 @@ impl SendQueue {
 
         // The callers that wait for room get an error now.
         self.drained.notify_waiters();
+    }
+
+    /// Like [`close`](Self::close), but with a reason for the other side.
+    pub(crate) fn close_with(&self, refusal: Refusal) {
+        lock(&self.inner).refusal.get_or_insert(refusal);
+        self.close();
+    }
+
+    /// The reason that [`close_with`](Self::close_with) has given.
+    pub(crate) fn take_refusal(&self) -> Option<Refusal> {
+        lock(&self.inner).refusal.take()
     }
 
     pub(crate) fn is_closed(&self) -> bool {

@@ -60,6 +60,22 @@ async fn what_was_sent_before_a_close_arrives() {
     assert!(far.sender.is_closed());
 }
 
+#[tokio::test]
+async fn the_other_side_receives_the_reason_of_a_close() {
+    let mut listener = listen(1, patient_network()).await;
+    let (near, mut far) = pair(&mut listener, Role::Client).await;
+    let refusal = Refusal::Application {
+        code: 7,
+        message: "not now".into(),
+    };
+
+    near.sender.close_with(refusal.clone());
+    drop(near);
+
+    let reason = soon(far.receiver.recv_many()).await.unwrap_err();
+    assert_eq!(reason, CloseReason::Remote(refusal));
+}
+
 /// A slow receiver makes the sender wait. Memory stays bounded and no frame is lost.
 #[tokio::test]
 async fn backpressure_reaches_the_sender() {

@@ -67,7 +67,8 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use body::{Format, Messages};
 use error::{
-    CATCHING_UP, REMOVED, STOPPING, STREAM_OVERLOADED, Status, TOO_MANY_REQUESTS, USER_EMPTY,
+    CATCHING_UP, INVALID_TOKEN, REMOVED, STOPPING, STREAM_OVERLOADED, Status, TOO_MANY_REQUESTS,
+    USER_EMPTY,
 };
 use login::{Agent, Clients};
 use memory::{Accounts, Memory, REQUEST_BYTES, STREAM_BYTES};
@@ -355,10 +356,14 @@ impl FrontEnd {
             requests.only_small();
         }
 
+        let has_token = matches!(call.agent.identity, Identity::Token(_));
         let answer = methods::dispatch(call, method, requests);
         Either::Right(async move {
             format.response(match answer.await {
                 Ok(answer) => Ok((answer, memory)),
+                // This node has accepted the sender's certificate, and the leader disagrees. So this
+                // node has missed a change, such as its own removal from a cluster of 0.2.0.
+                Err(error) if error == INVALID_TOKEN && !has_token => Err(CATCHING_UP),
                 Err(error) => Err(error.advised(advisor)),
             })
         })

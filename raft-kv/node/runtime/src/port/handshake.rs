@@ -53,6 +53,14 @@ pub(crate) fn is_duplicate_process(refusal: &Refusal) -> bool {
     matches!(refusal, Refusal::Application { code, .. } if *code == NOT_AT_MEMBER_ADDRESS)
 }
 
+/// The refusal for a client that has the certificate of a node which is not a member.
+pub(crate) fn certificate_of_non_member() -> Refusal {
+    Refusal::Application {
+        code: NOT_A_MEMBER,
+        message: "the client's certificate belongs to a node that is not a member".into(),
+    }
+}
+
 /// Whether a client may send requests now.
 pub type Admits = Box<dyn Fn(&Caller) -> bool + Send + Sync>;
 

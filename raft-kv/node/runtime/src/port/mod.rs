@@ -135,6 +135,11 @@ async fn accept<S: Service>(
         let sender = link.sender.clone();
 
         match link.hello.role {
+            // A node may not know of its removal yet. A denial would be final for the valid users
+            // whose requests it passes on. After a closed connection, they try again.
+            Role::Client if security.is_non_member_acting_for_user(&link) => {
+                sender.close_with(handshake::certificate_of_non_member());
+            }
             Role::Client => {
                 link.security = security.of_client(link.security);
                 let client = link.security.clone();

@@ -8,8 +8,9 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use raft_core::{MemberId, Membership, NodeId};
-use raft_net_tcp::{Certificate, OnlyTls, Plain, Security, Transport};
+use raft_net_tcp::{Certificate, Link, OnlyTls, Plain, Security, Transport};
 use raft_node_disk::WatchedFiles;
+use raft_node_protocol::access::decode_hello;
 use raft_node_protocol::{Advisor, Problem, ProblemKind};
 use raft_node_replica::addresses;
 use tokio::sync::watch;
@@ -202,6 +203,13 @@ impl NodeSecurity {
             security.certificate = Some(certificate.with_common_name(None));
         }
         security
+    }
+
+    /// Whether a node that is not a member connects for a user, and only its certificate vouches
+    /// for that user.
+    pub(crate) fn is_non_member_acting_for_user(&self, link: &Link) -> bool {
+        is_other_node(&self.members.borrow(), &link.security)
+            && decode_hello(&link.hello.application).is_ok_and(|(_, token)| token.is_none())
     }
 
     fn log_ignored_common_name(&self, certificate: &Certificate) {
