@@ -11,7 +11,7 @@ use crate::{
 /// A node that [`Raft::open`] has started.
 #[derive(Debug)]
 pub struct Opened {
-    /// The node.
+    /// The node. Its new boot number is in `raft.status().identity`.
     pub raft: Raft,
     /// The state of the recorded snapshot, if the state machine needs it. Load it before you take
     /// the first effect.

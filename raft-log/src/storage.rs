@@ -1,6 +1,8 @@
 //! The [`Storage`] of raft-core, on a [`Log`]. It needs the feature `raft-core`.
 //!
 //! ```
+//! use std::hash::{BuildHasher, RandomState};
+//!
 //! use raft_core::{ClusterId, Config, MemberId, Membership, NodeId, Opened, Raft};
 //! use raft_log::Options;
 //! use raft_log::storage::LogStorage;
@@ -13,8 +15,9 @@
 //!
 //! // Bootstraps a cluster at the first start, and recovers the node at each later start.
 //! let cluster = ClusterId(*b"orders cluster 1");
-//! let Opened { raft, state } =
-//!     Raft::open(Config::new(42), cluster, member, Some(voters), &mut storage)?;
+//! // The seed must be different at each start.
+//! let config = Config::new(RandomState::new().hash_one("seed"));
+//! let Opened { raft, state } = Raft::open(config, cluster, member, Some(voters), &mut storage)?;
 //! # Ok(())
 //! # }
 //! ```

@@ -1,7 +1,7 @@
 //! The handshake: the first frame in each direction, with protocol versions, identity and role.
 //!
-//! No other frame is exchanged before both sides have accepted it. So a reused address cannot
-//! connect two clusters.
+//! No other frame is exchanged before both sides have accepted it. So a [`Policy`] that compares the
+//! cluster ids keeps a reused address from connecting two clusters.
 
 use std::fmt;
 use std::time::Duration;
@@ -399,7 +399,7 @@ where
     }
 }
 
-/// Accepts every connection that passes the built-in checks.
+/// Accepts every connection that passes the built-in checks, even from a node of another cluster.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct AdmitAll;
 

@@ -90,7 +90,8 @@ impl Transaction {
         self.only_if(Condition::value(key, value))
     }
 
-    /// Requires that a lock is still held.
+    /// Requires that a lock is still held. A lost lock is no error: as with every condition, check
+    /// `succeeded` in the result.
     pub fn if_lock(self, lock: &Lock) -> Transaction {
         self.only_if(lock.condition())
     }
