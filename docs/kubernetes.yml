@@ -26,7 +26,8 @@ metadata:
     app.kubernetes.io/version: "0.2.0"
 data:
   RAFT_KV_CLUSTER: 1=raft-kv-1.raft-kv:7101,2=raft-kv-2.raft-kv:7101,3=raft-kv-3.raft-kv:7101
-  # While this is "false", nodes that all have empty volumes bootstrap a new cluster.
+  # While this is "false", nodes that all have empty volumes bootstrap a new cluster. Change it
+  # when the pods are ready, with the value bootstrap=false.
   RAFT_KV_JOIN: "false"
 ---
 # Gives each pod its name.

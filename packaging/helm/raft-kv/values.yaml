@@ -9,7 +9,8 @@ replicas: 3
 bootstrap: null
 
 # The objects are named RELEASE-raft-kv, or RELEASE if that contains "raft-kv" or was installed with
-# the chart of 0.2.0. The comments below call this NAME. It cannot change after the installation.
+# the chart of 0.2.0. nameOverride replaces "raft-kv" in this rule, and fullnameOverride replaces the
+# result. The comments below call that NAME. It cannot change after the installation.
 nameOverride: ""
 fullnameOverride: ""
 
@@ -47,7 +48,7 @@ storage:
 
 # Enough for a million keys; see docs/operations/capacity.md. The cache for values gets a tenth of
 # the memory limit, unless extraArgs has --value-memory. There is no CPU limit, because a throttled
-# leader delays all clients.
+# leader delays all clients. With a lower memory limit, also lower the request and --state-max.
 resources:
   requests:
     cpu: 500m
@@ -74,8 +75,8 @@ podAnnotations: {}
 # For all pods, also of hooks and backups. The label `app` is reserved.
 podLabels: {}
 
-# Any user works, but it needs an fsGroup to read its key. OpenShift assigns both, so set them to null
-# there.
+# Any user but root works. It needs an fsGroup to read its key. OpenShift assigns both, so set them to
+# null there.
 podSecurityContext:
   runAsNonRoot: true
   runAsUser: 65532

@@ -199,6 +199,12 @@ scale() {
   await has_voters "$1"
 }
 
+# The hook has changed the voters, but Helm has not changed the pods.
+undo_interrupted_scaling() {
+  client --endpoints $SERVICE member remove 5 > /dev/null
+  scale 5
+}
+
 roll_back() {
   helm rollback raft-kv > /dev/null
   await has_voters 3
@@ -327,6 +333,7 @@ start_copy() {
 }
 
 run_jobs_in_copy() {
+  in_copy follow_guide "### Rehearse in another namespace" > /dev/null
   in_copy client_in_pod --endpoints raft-kv-client:7101 put only-in-copy x > /dev/null
   in_copy create_claim backups
   in_copy run_backup_job
@@ -336,6 +343,8 @@ run_jobs_in_copy() {
   in_copy client_in_pod --endpoints raft-kv-client:7101 member list | grep raft-kv-4 > /dev/null
   has_voters 3 > /dev/null || fail "scaling the copy has changed the original"
   in_copy upgrade --set replicas=3
+  [ "$(in_copy client_in_pod --endpoints raft-kv-client:7101 member list | grep -c :7101)" = 3 ] ||
+    fail "the copy has kept a member without a pod"
 }
 
 give_copy_new_cluster_id() {
@@ -466,6 +475,21 @@ correct_broken_pod() {
   finish_rollout
 }
 
+# Pod 1 cannot be created, so only the time tells that it does not return.
+correct_missing_pod() {
+  kubectl create quota no-pods --hard pods=0 > /dev/null
+  await kubectl wait quota/no-pods --for 'jsonpath={.status.hard.pods}=0'
+  kubectl delete pod raft-kv-1 > /dev/null
+
+  local attempt=(upgrade --set-string "podAnnotations.rollout=$RANDOM" --timeout 20s)
+  ! "${attempt[@]}" 2> /dev/null || fail "the upgrade has not waited for pod 1"
+  "${attempt[@]}"
+  [ "$(count_updated_pods)" = 0 ] || fail "the upgrade has restarted a pod"
+
+  kubectl delete quota no-pods > /dev/null
+  await has_voters 3
+}
+
 correct_cluster_without_quorum() {
   echo "── correct the settings of a cluster without a quorum"
   break_rollout
@@ -508,10 +532,12 @@ test_lifecycle() {
 
   install packaging/helm/raft-kv "$IMAGE"
   ! upgrade --set replicas=2 2> /dev/null || fail "the chart scales below three voters"
+  ! upgrade --set fullnameOverride=other 2> /dev/null || fail "an upgrade renames the cluster"
   under_writes delete_pod_of_leader
   under_writes lose_volume_and_roll_out
   # The second time, nodes 4 and 5 find the volumes of removed members.
   under_writes scale 5
+  under_writes undo_interrupted_scaling
   under_writes scale 3
   under_writes scale 5
   under_writes roll_back
@@ -567,6 +593,7 @@ test_repair() {
   correct_failed_install
   under_writes correct_broken_rollout
   under_writes correct_broken_pod
+  under_writes correct_missing_pod
   correct_cluster_without_quorum
   lose_all_volumes
 }

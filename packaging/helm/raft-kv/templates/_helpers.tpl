@@ -24,7 +24,7 @@ parent chart may have such names too, but their numbers start at 0.
 {{- $members := lookup "v1" "ConfigMap" .Release.Namespace (printf "%s-members" $name) }}
 {{- if dig "data" "RAFT_KV_CLUSTER" "" $members }}
 true
-{{- else if not (lookup "v1" "PersistentVolumeClaim" .Release.Namespace (printf "data-%s-0" $name)) }}
+{{- else if and .Release.IsInstall (not (lookup "v1" "PersistentVolumeClaim" .Release.Namespace (printf "data-%s-0" $name))) }}
 {{- $claim := lookup "v1" "PersistentVolumeClaim" .Release.Namespace (printf "data-%s-1" $name) }}
 {{- if eq (dig "metadata" "labels" "app" "" $claim) $name }}true{{ end }}
 {{- end }}
@@ -45,6 +45,11 @@ app.kubernetes.io/managed-by: {{ .Release.Service }}
 {{- $labels := include "raft-kv.labels" $root | fromYaml }}
 {{- $custom := omit ($root.Values.podLabels | default dict) "app" }}
 {{- merge $labels (dict "app.kubernetes.io/component" (last .)) $custom | toYaml }}
+{{- end }}
+
+{{/* Not empty if Helm can read from Kubernetes, unlike in `helm template`. */}}
+{{- define "raft-kv.seesCluster" -}}
+{{- if lookup "v1" "ConfigMap" .Release.Namespace "kube-root-ca.crt" }}true{{ end }}
 {{- end }}
 
 {{/* The voters before this upgrade. Empty in an installation, and in `helm template`. */}}

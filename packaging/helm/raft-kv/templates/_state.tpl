@@ -2,10 +2,12 @@
 What an upgrade finds, if it needs special care:
 
 - `unformed`: the installation has failed, and no node is ready.
+- `no-quorum`: too few pods are ready. Such a cluster has nothing to lose by a rollout.
 - `pod-down`: the rollout would cost the quorum, because of a pod that may return by itself.
-- `broken-pod`: the same, but that pod crashes or cannot start, so it may need the new settings.
+- `broken-pod`: the same, but that pod crashes or cannot start, or the previous upgrade has waited
+  for it in vain. So it may need the new settings.
 
-Otherwise this is empty. That includes a cluster without a quorum, which has nothing to lose.
+Otherwise this is empty.
 */}}
 {{- define "raft-kv.state" -}}
 {{- /* All templates must get the same result, even if a pod changes meanwhile. */}}
@@ -38,12 +40,13 @@ Otherwise this is empty. That includes a cluster without a quorum, which has not
   {{- end }}
 
   {{- $quorum := div $count 2 | add1 }}
-  {{- if not $ready }}
-    {{- if lookup "v1" "ConfigMap" .Release.Namespace (printf "%s-bootstrap" $name) }}unformed{{ end }}
-  {{- else if and (ge $ready $quorum) (le (sub $count $missing) $quorum) }}
-    {{- if and .Values.requireHealthy (not .Values.maintenance) }}
-      {{- if $isBroken }}broken-pod{{ else }}pod-down{{ end }}
-    {{- end }}
+  {{- if and (not $ready) (lookup "v1" "ConfigMap" .Release.Namespace (printf "%s-bootstrap" $name)) }}
+    {{- "unformed" }}
+  {{- else if lt $ready $quorum }}
+    {{- "no-quorum" }}
+  {{- else if and (le (sub $count $missing) $quorum) .Values.requireHealthy (not .Values.maintenance) }}
+    {{- $hasWaited := lookup "batch/v1" "Job" .Release.Namespace (printf "%s-health" $name) }}
+    {{- if or $isBroken $hasWaited }}broken-pod{{ else }}pod-down{{ end }}
   {{- end }}
 {{- end }}
 {{- end }}
@@ -64,7 +67,7 @@ Otherwise this is empty. That includes a cluster without a quorum, which has not
 {{- if and . (not .metadata.deletionTimestamp) }}
   {{- range .status.containerStatuses }}
     {{- $hasError := dig "waiting" "reason" "" .state | regexMatch "Err|BackOff|Invalid" }}
-    {{- if or .restartCount .state.terminated $hasError }}true{{ end }}
+    {{- if or .state.terminated $hasError }}true{{ end }}
   {{- end }}
   {{- $created := toDate "2006-01-02T15:04:05Z07:00" .metadata.creationTimestamp }}
   {{- if and (eq .status.phase "Pending") (now.After (dateModify "1m" $created)) }}true{{ end }}

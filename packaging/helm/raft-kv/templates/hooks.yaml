@@ -14,6 +14,8 @@ metadata:
     helm.sh/hook-weight: "-1"
     helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
 spec:
+  # Until then, a failed Job tells a repeated upgrade not to wait again.
+  ttlSecondsAfterFinished: 3600
   {{- $service := printf "--endpoints=%s-client:7101" $name }}
   {{- include "raft-kv.hook" (list . $service "health" "--all" "--wait=4m") | nindent 2 }}
 {{- end }}
@@ -21,10 +23,10 @@ spec:
 {{- $voters := include "raft-kv.voters" . }}
 {{- $current := include "raft-kv.currentVoters" . }}
 {{- $hooksBootstrap := kindIs "invalid" .Values.bootstrap }}
-{{- if or $hooksBootstrap $current }}
+{{- if or $hooksBootstrap (include "raft-kv.seesCluster" .) }}
 ---
-# Makes the voters match `replicas` before the pods change. That needs a quorum, so an upgrade runs
-# it only if the voters change. After an installation, it only waits until the cluster has formed.
+# Makes the voters match `replicas` before the pods change. It must not block an upgrade that repairs
+# the pods. After an installation, it only waits until the cluster has formed.
 apiVersion: batch/v1
 kind: Job
 metadata:
@@ -34,7 +36,7 @@ metadata:
   annotations:
     {{- if and $hooksBootstrap (or .Release.IsInstall (eq $state "unformed")) }}
     helm.sh/hook: post-install,post-upgrade,pre-rollback
-    {{- else if and $current (ne $voters $current) }}
+    {{- else if and $current (or (ne $voters $current) (has $state (list "" "pod-down"))) }}
     helm.sh/hook: pre-upgrade,pre-rollback
     {{- else }}
     helm.sh/hook: pre-rollback
