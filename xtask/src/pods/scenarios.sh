@@ -496,7 +496,8 @@ correct_cluster_without_quorum() {
   kubectl delete pod raft-kv-{1,2} > /dev/null
 
   upgrade --set-json 'extraArgs=[]'
-  kubectl delete pod --selector app=raft-kv > /dev/null
+  # Crashed pods are replaced so quickly that kubectl may miss their deletion, and wait forever.
+  kubectl delete pod --selector app=raft-kv --wait=false > /dev/null
   await has_voters 3
   check_nothing_is_lost
 }
