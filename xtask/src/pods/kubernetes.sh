@@ -224,7 +224,7 @@ start_kubernetes() {
 # Each volume is a directory, and is used only once.
 create_volumes() {
   export VOLUMES=$WORK/volumes
-  for number in {1..50}; do
+  for number in {1..100}; do
     mkdir -p "$VOLUMES/volume-$number"
     cat << END
 ---
