@@ -1,7 +1,7 @@
 //! What the core asks its driver to do.
 
-use crate::entries::Entries;
-use crate::fork::Fork;
+use crate::extensions::rollback::fork::Fork;
+use crate::log::entries::Entries;
 use crate::message::Envelope;
 use crate::role::RoleName;
 use crate::snapshot::Snapshot;

@@ -245,91 +245,59 @@ extern crate alloc;
 #[cfg(test)]
 extern crate std;
 
-mod apply;
-mod claim;
-mod commit;
-mod compaction;
 mod config;
 #[cfg(feature = "conformance")]
 pub mod conformance;
-mod disk_full;
-mod disk_stall;
 mod effect;
 mod election;
-mod election_timeout;
-mod entries;
-mod entry;
 mod error;
-mod flush;
-mod follower;
-mod follower_read;
-mod fork;
+mod extensions;
 mod invariants;
 mod log;
-mod log_cache;
-mod log_sizes;
 mod membership;
-mod membership_change;
-mod membership_log;
 mod message;
-mod open;
-mod pending_writes;
-mod progress;
-mod promote;
-mod queue;
-mod quorum;
+mod persistence;
 mod raft;
-mod read_index;
-mod recover;
-mod removed_members;
+mod read;
 mod replication;
-mod replication_stall;
-mod rng;
 mod role;
 #[cfg(feature = "serde")]
 mod serde_impls;
-mod slow_members;
-mod small_map;
 mod snapshot;
-mod start;
 mod status;
 mod step;
-mod storage;
-mod succession;
-mod survey;
 #[cfg(feature = "test-hooks")]
 #[doc(hidden)]
 pub mod test_hooks;
-mod transfer;
 mod types;
-mod wait_for_disk;
+mod util;
 
 pub use config::{Config, ConfigError, SnapshotPolicy, StateMachineKind};
-pub use disk_stall::Stalls;
 pub use effect::{
     AbortReason, ApplyJob, Effect, Event, FetchId, FetchJob, Outcome, PersistJob, ProposalId,
     ProposalIds, ReadId,
 };
 pub use election::VoteRejection;
-pub use entries::{Entries, EntriesIntoIter};
-pub use entry::{Entry, Payload};
 pub use error::{
     ChangeError, CompletionError, ParseMemberIdError, ProposeError, ReadError, RecoverError,
     Rejected, StartError, TransferError,
 };
-pub use fork::Fork;
+pub use extensions::health::disk_stall::Stalls;
+pub use extensions::health::slow_members::{Delays, ProcessorWait, Slowness};
+pub use extensions::health::succession::SlowLeader;
+pub use extensions::rollback::fork::Fork;
+pub use log::entries::{Entries, EntriesIntoIter};
+pub use log::entry::{Entry, Payload};
+pub use membership::change::{ChangeStep, MemberRole, MembershipChange};
 pub use membership::{Member, Membership, MembershipError, MembershipParts};
-pub use membership_change::{ChangeStep, MemberRole, MembershipChange};
 pub use message::{AppendResult, Envelope, LogReport, Message, RequestId, Sender};
-pub use open::{OpenError, Opened};
+pub use persistence::open::{OpenError, Opened};
+pub use persistence::recover::{DiskSummary, Recovered};
+pub use persistence::storage::{MemoryStorage, Storage};
 pub use raft::Raft;
-pub use recover::{DiskSummary, Recovered};
 pub use role::RoleName;
-pub use slow_members::{Delays, ProcessorWait, Slowness};
 pub use snapshot::Snapshot;
 pub use status::{PeerState, PeerStatus, Status};
-pub use storage::{MemoryStorage, Storage};
-pub use succession::SlowLeader;
 pub use types::{
     Boot, ClusterId, HardState, Identity, Incarnation, Index, JobId, LogId, MemberId, NodeId, Term,
 };

@@ -3,11 +3,11 @@
 use alloc::boxed::Box;
 use core::fmt;
 
-use crate::disk_stall::Stalls;
-use crate::entries::Entries;
-use crate::slow_members::Delays;
+use crate::extensions::health::disk_stall::Stalls;
+use crate::extensions::health::slow_members::Delays;
+use crate::extensions::health::succession::SlowLeader;
+use crate::log::entries::Entries;
 use crate::snapshot::Snapshot;
-use crate::succession::SlowLeader;
 use crate::types::{Boot, ClusterId, Index, LogId, MemberId, NodeId, Term};
 
 /// The sender of an envelope.

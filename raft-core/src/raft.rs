@@ -4,32 +4,32 @@ use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
 use bytes::Bytes;
 
-use crate::apply::ApplyState;
 use crate::config::Config;
-use crate::disk_stall::DiskStall;
 use crate::effect::{Effect, Event, FetchId, ProposalId, ProposalIds, ReadId};
-use crate::entry::{Entry, Payload};
+use crate::election::transfer::Attempt;
 use crate::error::{CompletionError, ProposeError, ReadError, Rejected};
-use crate::follower_read::ForwardedReads;
-use crate::fork::History;
+use crate::extensions::health::disk_stall::DiskStall;
+use crate::extensions::health::replication_stall::StepDowns;
+use crate::extensions::health::slow_members::Delays;
+use crate::extensions::health::succession::Succession;
+use crate::extensions::rollback::fork::History;
+use crate::extensions::rollback::survey::Survey;
 use crate::invariants::{self, Checked};
 use crate::log::Log;
+use crate::log::entry::{Entry, Payload};
 use crate::membership::Membership;
-use crate::membership_log::MembershipLog;
+use crate::membership::log::MembershipLog;
 use crate::message::{Envelope, RequestId};
-use crate::pending_writes::PendingWrites;
-use crate::read_index::ReadOrigin;
-use crate::replication_stall::StepDowns;
-use crate::rng::Rng;
+use crate::persistence::outbox::Outbox;
+use crate::persistence::pending_writes::PendingWrites;
+use crate::read::follower_read::ForwardedReads;
+use crate::read::read_index::ReadOrigin;
+use crate::replication::apply::ApplyState;
 use crate::role::{Leadership, OpenProposal, Role, RoleName};
-use crate::slow_members::Delays;
-use crate::small_map::SmallMap;
 use crate::snapshot::Snapshots;
-use crate::succession::Succession;
-use crate::survey::Survey;
-use crate::transfer::Attempt;
 use crate::types::{HardState, Identity, Incarnation, Index, JobId, LogId, MemberId, NodeId, Term};
-use crate::wait_for_disk::Outbox;
+use crate::util::rng::Rng;
+use crate::util::small_map::SmallMap;
 
 /// A Raft node without I/O. The [crate documentation](crate) explains how to drive it.
 ///

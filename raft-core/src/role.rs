@@ -3,14 +3,14 @@
 use alloc::boxed::Box;
 use alloc::collections::{BTreeMap, VecDeque};
 
-use crate::membership_change::OpenChange;
-use crate::progress::Progress;
-use crate::promote::CatchUp;
-use crate::read_index::Reads;
-use crate::slow_members::SlowMember;
-use crate::small_map::SmallMap;
-use crate::transfer::Transfer;
+use crate::election::transfer::Transfer;
+use crate::extensions::health::slow_members::SlowMember;
+use crate::membership::change::OpenChange;
+use crate::membership::promotion::CatchUp;
+use crate::read::read_index::Reads;
+use crate::replication::progress::Progress;
 use crate::types::{Index, JobId, NodeId};
+use crate::util::small_map::SmallMap;
 
 /// The role of a node, which the paper calls the server state (figure 4).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]

@@ -7,8 +7,8 @@ use alloc::vec::Vec;
 use serde::de::Error;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-use crate::entries::Entries;
-use crate::entry::Entry;
+use crate::log::entries::Entries;
+use crate::log::entry::Entry;
 use crate::membership::{Membership, MembershipParts};
 
 /// Encodes the [`MembershipParts`]. Equal memberships have equal encodings.

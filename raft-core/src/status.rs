@@ -3,9 +3,9 @@
 use alloc::vec::Vec;
 
 use crate::membership::Membership;
-use crate::membership_change::MemberRole;
-use crate::progress::{Mode, Progress};
+use crate::membership::change::MemberRole;
 use crate::raft::Raft;
+use crate::replication::progress::{Mode, Progress};
 use crate::role::{Role, RoleName};
 use crate::types::{Identity, Index, LogId, MemberId, NodeId, Term};
 

@@ -1,8 +1,8 @@
 //! Dispatches ticks and messages to the handlers, by term (paper §5.1) and role.
 
 use crate::effect::{Effect, Event};
-use crate::entry::{Entry, Payload};
 use crate::error::Rejected;
+use crate::log::entry::{Entry, Payload};
 use crate::message::{AppendResult, Envelope, LogReport, Message, RequestId};
 use crate::raft::Raft;
 use crate::role::Role;

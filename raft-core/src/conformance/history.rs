@@ -5,7 +5,7 @@ use alloc::vec::Vec;
 use alloc::{format, vec};
 use core::fmt;
 
-use crate::rng::Rng;
+use crate::util::rng::Rng;
 use crate::{
     Boot, ClusterId, Entries, Entry, HardState, Identity, Incarnation, Index, JobId, LogId, Member,
     MemberId, Membership, MembershipParts, NodeId, Payload, PersistJob, Snapshot, Storage,

@@ -24,7 +24,7 @@ use alloc::string::String;
 use alloc::vec::Vec;
 use core::fmt::Debug;
 
-use crate::recover::LogEnds;
+use crate::persistence::recover::LogEnds;
 use crate::{
     Config, Entry, FetchId, FetchJob, Identity, Index, LogId, MemoryStorage, Raft, Recovered,
     Snapshot, Storage,

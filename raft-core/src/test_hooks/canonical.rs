@@ -10,16 +10,16 @@
 
 use alloc::vec::Vec;
 
-use crate::follower_read::ForwardedReads;
-use crate::fork::History;
+use crate::extensions::rollback::fork::History;
+use crate::extensions::rollback::survey::{Phase, Silence};
 use crate::message::{AppendResult, Envelope, Message, RequestId};
-use crate::progress::{Mode, Progress};
 use crate::raft::Raft;
-use crate::read_index::{Moved, ReadOrigin, Reads};
-use crate::rng::Rng;
+use crate::read::follower_read::ForwardedReads;
+use crate::read::read_index::{Moved, ReadOrigin, Reads};
+use crate::replication::progress::{Mode, Progress};
 use crate::role::{Campaign, Leadership, Role};
-use crate::survey::{Phase, Silence};
 use crate::types::{Index, JobId, LogId, MemberId, NodeId, Term};
+use crate::util::rng::Rng;
 
 /// The current time in every canonical state. It is large enough to subtract every age from it.
 const NOW: u64 = 1 << 32;

@@ -8,12 +8,12 @@ use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
 
 use super::canonical::origins;
+use crate::extensions::rollback::survey::Phase;
 use crate::invariants::Checked;
 use crate::message::{Envelope, Message};
 use crate::raft::Raft;
-use crate::read_index::ReadOrigin;
+use crate::read::read_index::ReadOrigin;
 use crate::role::{Campaign, Role};
-use crate::survey::Phase;
 use crate::types::{MemberId, NodeId};
 
 /// Pairs of a member and the member that takes its place. All other members stay.

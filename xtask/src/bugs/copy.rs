@@ -22,8 +22,8 @@ const SUFFIX: &str = "-with-bugs";
 /// Files of the core whose assertions are off while a bug is active, so that a test has to find it.
 const WITHOUT_ASSERTIONS: [&str; 3] = [
     "raft-core/src/invariants.rs",
-    "raft-core/src/membership_log.rs",
-    "raft-core/src/progress.rs",
+    "raft-core/src/membership/log.rs",
+    "raft-core/src/replication/progress.rs",
 ];
 
 /// Added to each crate: a switch for each of its bugs follows.

@@ -1,0 +1,426 @@
+//! Leadership transfer (thesis §3.10).
+//!
+//! The leader stops accepting proposals, sends its whole log to the target, and asks the target to
+//! start an election at once.
+
+use core::cmp::Reverse;
+
+use crate::effect::{AbortReason, Effect, Event};
+use crate::error::TransferError;
+use crate::extensions::health::succession::SlowLeader;
+use crate::message::{Message, RequestId};
+use crate::raft::Raft;
+use crate::replication::progress::{Mode, Progress};
+use crate::role::{Leadership, Role};
+use crate::types::{MemberId, NodeId, Term};
+
+/// After how many election timeouts a leader that cannot serve all requests tries another transfer.
+/// During each of them, clients cannot write for up to one timeout.
+const RETRY_TIMEOUTS: u64 = 10;
+
+/// The most times that this pause doubles for a member that does not take over.
+const RETRY_DOUBLINGS_MAX: u32 = 4;
+
+/// The last attempt to transfer leadership to a member that has not led since.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub(crate) struct Attempt {
+    at: u64,
+    /// How many times the pause after it doubles, because earlier attempts failed too.
+    doublings: u32,
+}
+
+/// A transfer in progress.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub(crate) struct Transfer {
+    pub(crate) to: MemberId,
+    /// When the leader gives up.
+    until: u64,
+    /// When the last `TimeoutNow` was sent.
+    requested_at: Option<u64>,
+    /// Whether this leader steps down even if the transfer fails, because it has lost its vote.
+    leaving: bool,
+}
+
+impl Raft {
+    /// Transfers leadership to `to`, or to the best voter if `to` is none. Returns the target.
+    ///
+    /// The best voter has answered recently, [reaches a quorum](Raft::report_silences), is open to
+    /// clients, has free disk space, has all committed entries, has had no stall of its disk, has
+    /// not failed to take over, has the highest priority, is not [slow](Raft::set_delays), has the
+    /// fastest disk, and has the longest log, in this order.
+    ///
+    /// The leader rejects proposals and membership changes until the target takes over, for at most
+    /// an election timeout. It still serves reads. If the transfer fails,
+    /// [`Event::TransferAborted`] follows, and this node remains the leader.
+    ///
+    /// # Errors
+    /// If no transfer was started. Repeating a transfer that is in progress is not an error.
+    pub fn transfer_leadership(&mut self, to: Option<NodeId>) -> Result<NodeId, TransferError> {
+        self.step(|raft| {
+            let leader = raft.leader_node();
+            let Role::Leader(leadership) = &raft.role else {
+                return Err(TransferError::NotLeader { leader });
+            };
+
+            // A client may repeat its request. Changing the target now would waste the time that
+            // the first one needed.
+            if let Some(transfer) = leadership.transfer {
+                return match to {
+                    Some(node) if node != transfer.to.node => {
+                        Err(TransferError::UnderWay { to: transfer.to })
+                    }
+                    _ => Ok(transfer.to.node),
+                };
+            }
+
+            let to = match to {
+                Some(node) => raft.transfer_target(node)?,
+                None => raft.best_transfer_target().ok_or(TransferError::NoTarget)?,
+            };
+            raft.start_transfer(to, false);
+            Ok(to.node)
+        })
+    }
+
+    /// On the leader, returns the voters with a higher [priority](crate::Member::priority) that
+    /// could take over now. These voters respond, keep up with the log, and have no problem that
+    /// would make them give up leadership again.
+    ///
+    /// The core never transfers leadership because of a priority. A driver can do that, when a voter
+    /// has been in this list for so long that it is unlikely to fail again.
+    pub fn preferred_leaders(&self) -> impl Iterator<Item = NodeId> {
+        let priority = |node| self.membership().priority(node);
+        let own = priority(self.me().node);
+
+        let voters = self.membership().voters().iter().copied();
+        voters.filter(move |&node| {
+            let is_fit = |peer: &Progress| {
+                peer.member.node == node
+                    && peer.unusable == Some(false)
+                    && !peer.full
+                    && peer.stalls.longest() == 0
+                    && peer.mode == Mode::Replicate
+                    && peer.next_index > self.commit
+            };
+            // A node that was slow as the leader may seem fast as a follower.
+            let is_slow = || {
+                self.slow_predecessor() == Some(node)
+                    || self.slow_members().any(|(slow, _)| slow == node)
+            };
+            priority(node) > own && self.best_transfer_target_where(is_fit).is_some() && !is_slow()
+        })
+    }
+
+    fn transfer_target(&self, node: NodeId) -> Result<MemberId, TransferError> {
+        if node == self.me().node {
+            return Err(TransferError::LeadsAlready);
+        }
+        let Some(member) = self.membership().member(node) else {
+            return Err(TransferError::UnknownNode(node));
+        };
+
+        // In a joint membership, a voter that is only in the old half is about to lose its vote.
+        if !self.membership().voters().contains(&node) {
+            return Err(TransferError::NotAVoter(node));
+        }
+
+        if let Role::Leader(leadership) = &self.role
+            && leadership
+                .peers
+                .get(&node)
+                .is_some_and(|peer| peer.lacks_quorum)
+        {
+            return Err(TransferError::LacksQuorum(node));
+        }
+
+        let incarnation = member.incarnation;
+        Ok(MemberId { node, incarnation })
+    }
+
+    /// Records whether too many voters are silent for `peer` to win an election.
+    pub(crate) fn record_reach(&mut self, peer: NodeId, silences: &[(MemberId, u64)]) {
+        let timeout = u64::from(self.config.election_timeout_ticks);
+        let is_silent = |node: NodeId| {
+            silences
+                .iter()
+                .any(|&(voter, ticks)| voter.node == node && ticks >= timeout)
+        };
+
+        let lacks_quorum = !self.is_quorum(|node| !is_silent(node));
+        self.with_peer(peer, |peer| peer.lacks_quorum = lacks_quorum);
+    }
+
+    fn best_transfer_target(&self) -> Option<MemberId> {
+        self.best_transfer_target_where(|_| true)
+    }
+
+    /// The best voter that has answered within an election timeout and meets the condition.
+    pub(crate) fn best_transfer_target_where(
+        &self,
+        condition: impl Fn(&Progress) -> bool,
+    ) -> Option<MemberId> {
+        let Role::Leader(leadership) = &self.role else {
+            return None;
+        };
+
+        let timeout = u64::from(self.config.election_timeout_ticks);
+        let voters = self.membership().voters().iter();
+        let peers = voters.filter_map(|node| leadership.peers.get(node));
+        peers
+            // A silent target would only cost the time until the transfer is given up.
+            .filter(|peer| peer.heard && self.now - peer.heard_at < timeout && condition(peer))
+            // A target that cannot win would only depose this leader.
+            .filter(|peer| !peer.lacks_quorum)
+            .max_by_key(|peer| {
+                let member = self.membership().member(peer.member.node);
+                (
+                    peer.unusable != Some(true),
+                    !peer.full,
+                    // A priority must not select a target that first needs many entries.
+                    peer.match_index >= self.commit,
+                    Reverse(peer.stalls.longest()),
+                    // After a failure, try each of the others first.
+                    Reverse(self.last_attempt(peer.member).map(|last| last.at)),
+                    member.map_or(0, |member| member.priority),
+                    !leadership.slow.contains_key(&peer.member.node),
+                    // It may seem fast only because it has less work now.
+                    self.slow_predecessor() != Some(peer.member.node),
+                    // A disk that was not measured must not seem to be the fastest.
+                    peer.delays.sync_micros.is_some(),
+                    Reverse(peer.delays.sync_micros),
+                    peer.match_index,
+                    Reverse(peer.member),
+                )
+            })
+            .map(|peer| peer.member)
+    }
+
+    fn last_attempt(&self, to: MemberId) -> Option<Attempt> {
+        self.transfer_attempts.get(&to).copied()
+    }
+
+    fn start_transfer(&mut self, to: MemberId, leaving: bool) {
+        let membership = self.memberships.current();
+        self.transfer_attempts
+            .retain(|&member, _| membership.contains(member));
+        let doublings = self.last_attempt(to).map_or(0, |last| last.doublings + 1);
+        let attempt = Attempt {
+            at: self.now,
+            doublings: doublings.min(RETRY_DOUBLINGS_MAX),
+        };
+        self.transfer_attempts.insert(to, attempt);
+
+        let until = self.now + u64::from(self.config.election_timeout_ticks);
+        if let Some(leadership) = self.leadership() {
+            leadership.transfer = Some(Transfer {
+                to,
+                until,
+                requested_at: None,
+                leaving,
+            });
+        }
+        self.outbox
+            .push(Effect::Event(Event::TransferStarted { to }));
+    }
+
+    /// Ends the leadership of a node that has lost its vote by a committed change (thesis §4.2.2).
+    /// A transfer avoids the election timeout that would follow.
+    pub(crate) fn transfer_and_step_down(&mut self) {
+        let Role::Leader(leadership) = &mut self.role else {
+            return;
+        };
+
+        match &mut leadership.transfer {
+            // The transfer in progress already has a suitable target.
+            Some(transfer) => transfer.leaving = true,
+            None => match self.best_transfer_target() {
+                Some(to) => self.start_transfer(to, true),
+                // No voter answers, so nobody can take over yet.
+                None => self.become_follower(self.term, None),
+            },
+        }
+    }
+
+    /// Asks the target to start an election, as soon as it has the whole log. Otherwise it might
+    /// lose.
+    pub(crate) fn flush_transfer(&mut self) {
+        let last = self.log.last().index;
+        let now = self.now;
+        let Role::Leader(leadership) = &mut self.role else {
+            return;
+        };
+        let Some(transfer) = &mut leadership.transfer else {
+            return;
+        };
+
+        let peer = leadership.peers.get(&transfer.to.node);
+        // Entries that were proposed before the transfer may still be in flight.
+        if transfer.requested_at.is_some() || peer.is_none_or(|peer| peer.match_index < last) {
+            return;
+        }
+
+        transfer.requested_at = Some(now);
+        let to = transfer.to;
+        let leaving = transfer.leaving;
+        self.send_timeout_now(to);
+
+        // A leader without a vote has nothing to wait for. Its followers will find the new leader.
+        if leaving {
+            self.become_follower(self.term, None);
+        }
+    }
+
+    fn send_timeout_now(&mut self, to: MemberId) {
+        let number = self.next_number();
+        let id = self.request_id(number);
+        let slow = self.slow_leader();
+        self.send(to, Message::TimeoutNow { id, slow }, None);
+    }
+
+    /// Asks the best voter that has the whole log and meets the condition to start an election, for
+    /// a leader that is about to step down. This avoids an election timeout without a leader.
+    pub(crate) fn transfer_at_once(&mut self, condition: impl Fn(&Progress) -> bool) {
+        let last = self.log.last().index;
+        // There is no time to send missing entries.
+        let is_ready = |peer: &Progress| peer.match_index >= last && condition(peer);
+        if let Some(to) = self.best_transfer_target_where(is_ready) {
+            self.send_timeout_now(to);
+        }
+    }
+
+    /// Transfers leadership if this node's disk is full, if clients cannot connect to it, or if it
+    /// is slow, and another voter can serve more requests. If the transfer fails, this node
+    /// continues to lead.
+    pub(crate) fn transfer_if_impaired(&mut self) {
+        let is_free = self
+            .leadership()
+            .is_some_and(|leadership| leadership.transfer.is_none());
+        let slow = self.is_slow_leader() && !self.must_stay();
+        if !is_free || !(self.full || self.unusable || slow) {
+            return;
+        }
+
+        // This also counts attempts in earlier terms. The target may have deposed this node without
+        // winning, and would do so again.
+        let pause = RETRY_TIMEOUTS * u64::from(self.config.election_timeout_ticks);
+        let is_recent = |last: &Attempt| self.now - last.at < pause;
+        if self.transfer_attempts.values().any(is_recent) {
+            return;
+        }
+
+        let may_retry = |last: Attempt| self.now - last.at >= pause << last.doublings;
+        let to = self.best_transfer_target_where(|peer| {
+            // The target must have none of the problems that this node does not have. Otherwise
+            // nodes with different problems would depose each other forever.
+            let unusable = peer.unusable.unwrap_or(true);
+            let is_worse = (peer.full && !self.full) || (unusable && !self.unusable);
+            let is_healthier = (self.full && !peer.full) || (self.unusable && !unusable);
+            let is_faster = slow && self.compare(self.delays, peer.delays).is_some();
+
+            !is_worse
+                && (is_healthier || is_faster)
+                // It needs only entries that are in flight, so clients do not wait long. Under
+                // load, a slower peer never has all committed entries.
+                && peer.mode == Mode::Replicate
+                && peer.next_index > self.commit
+                && self.last_attempt(peer.member).is_none_or(may_retry)
+        });
+
+        if let Some(to) = to {
+            self.start_transfer(to, false);
+        }
+    }
+
+    /// Gives up a transfer that takes too long, and repeats a `TimeoutNow` that may be lost.
+    pub(crate) fn on_transfer_tick(&mut self) {
+        let Role::Leader(leadership) = &self.role else {
+            return;
+        };
+        let Some(transfer) = leadership.transfer else {
+            return;
+        };
+
+        // The target ignores a `TimeoutNow` that arrives after a newer heartbeat. So each heartbeat
+        // makes another one necessary.
+        let heartbeat_due = self.now >= leadership.heartbeat_at;
+        // Read rounds postpone the regular heartbeat, so its time alone might never come.
+        let interval = u64::from(self.config.heartbeat_ticks);
+        let request_is_old = transfer
+            .requested_at
+            .is_some_and(|at| self.now - at >= interval);
+
+        // The target may have failed. Clients should not wait longer than an election takes.
+        if self.now >= transfer.until {
+            self.abort_transfer(AbortReason::TimedOut);
+        } else if heartbeat_due || request_is_old {
+            let leadership = self.leadership();
+            if let Some(transfer) = leadership.and_then(|l| l.transfer.as_mut()) {
+                transfer.requested_at = None;
+            }
+        }
+    }
+
+    fn abort_transfer(&mut self, why: AbortReason) {
+        let Some(transfer) = self.leadership().and_then(|l| l.transfer.take()) else {
+            return;
+        };
+
+        let to = transfer.to;
+        self.outbox
+            .push(Effect::Event(Event::TransferAborted { to, why }));
+
+        // Without a vote, this node cannot continue as the leader.
+        if transfer.leaving {
+            self.become_follower(self.term, None);
+        } else {
+            // During the transfer, a joint membership may have been committed, but could not be
+            // left.
+            self.continue_change();
+        }
+    }
+
+    /// This node has stopped leading. Reports a transfer that had not reached its target yet.
+    pub(crate) fn note_transfer_ended(&mut self, leadership: &Leadership) {
+        if let Some(transfer) = leadership.transfer
+            && transfer.requested_at.is_none()
+        {
+            let to = transfer.to;
+            let why = AbortReason::SteppedDown;
+            self.outbox
+                .push(Effect::Event(Event::TransferAborted { to, why }));
+        }
+    }
+
+    // ---- the target ----
+
+    /// The leader asks this node to take over. It starts an election without pre-votes, and marks
+    /// its requests, so that voters do not refuse them because they still hear the leader.
+    pub(crate) fn on_timeout_now(
+        &mut self,
+        from: MemberId,
+        term: Term,
+        id: RequestId,
+        slow: Option<SlowLeader>,
+    ) {
+        // A later message of the leader shows that it may have given up the transfer.
+        let is_current =
+            term == self.term && self.leader == Some(from) && id.number > self.leader_number;
+        let me = self.me();
+        let votes = self.membership().contains(me) && self.membership().voters().contains(&me.node);
+
+        if is_current
+            && votes
+            // The leader may not know yet that this node has lost entries.
+            && self.is_up_to_date(self.log.last())
+            // Without its state machine, a leader could not answer clients.
+            && !self.snapshots.replaces_state()
+            && !self.is_driver_stalled()
+            && matches!(self.role, Role::Follower)
+            // The requests would have to wait for the disk, and might leave too late.
+            && self.pending_writes.state_job().is_none()
+        {
+            self.become_candidate(true);
+            self.note_takeover(from.node, slow);
+        }
+    }
+}

@@ -1,0 +1,197 @@
+//! A leader whose disk has stalled steps down, if the disk of another voter is clearly better.
+//!
+//! All voters may share the fault: their disks are overloaded, or a request hangs on each of them.
+//! Then a new leader would be no better, and would step down in turn. So followers report their own
+//! stalls, also those that have just ended, and the leader compares them with its own.
+//!
+//! | stall of | who has it if the fault is shared | the leader steps down if |
+//! | --- | --- | --- |
+//! | the log | all voters, because all write | the log of one voter is better |
+//! | the driver | perhaps only leaders, because they read for others | no voter had a similar one |
+
+use crate::effect::{Effect, Event};
+use crate::raft::Raft;
+use crate::replication::progress::Progress;
+
+/// A leader steps down if its stall is more than this many times as long as that of another voter.
+const LONGER_FACTOR: u64 = 2;
+
+/// For how many election timeouts a node reports a stall that has ended.
+const MEMORY_TIMEOUTS: u64 = 300;
+
+/// A stall that has ended counts as at most this many times the limit. Otherwise, a long one in the
+/// past would make a leader wait for as long. The same holds for a stall as a sign of a shared
+/// fault.
+const REMEMBERED_LIMITS_MAX: u64 = 5;
+
+/// The longest recent disk stalls of a node, in ticks. Short stalls count as 0.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
+pub struct Stalls {
+    /// The longest stall of a write to the log.
+    pub log_ticks: u32,
+    /// The longest stall of a disk operation other than a write to the log. See
+    /// [`Raft::set_disk_wait`]. It is at least 1 after a recent [`Event::ReplicationStalled`], so
+    /// that leaders of all versions prefer other targets for a transfer.
+    pub driver_ticks: u32,
+}
+
+impl Stalls {
+    pub(crate) fn longest(self) -> u32 {
+        self.log_ticks.max(self.driver_ticks)
+    }
+}
+
+/// Times are in ticks.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+pub(crate) struct DiskStall {
+    /// See [`Raft::set_disk_wait`].
+    driver_wait: u64,
+    recent_log: RecentStall,
+    recent_driver: RecentStall,
+    /// A leader that continues reports its stall again at this time.
+    report_at: u64,
+}
+
+/// The longest recent stall of one kind.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+struct RecentStall {
+    ticks: u64,
+    forget_at: u64,
+}
+
+impl Raft {
+    /// Reports for how many ticks a stalled disk operation has blocked requests. Pass 0 if there is
+    /// no stall. The node monitors log writes itself, so report only other operations, such as
+    /// reads by the state machine.
+    ///
+    /// When the stall reaches [`Config::disk_stall_ticks`](crate::Config::disk_stall_ticks), a
+    /// leader steps down, unless no other voter is healthier. Any other node rejects a leadership
+    /// transfer, and lets the other voters start an election first.
+    pub fn set_disk_wait(&mut self, ticks: u32) {
+        self.disk_stall.driver_wait = ticks.into();
+    }
+
+    /// Whether the disk has held up requests for
+    /// [`Config::disk_stall_ticks`](crate::Config::disk_stall_ticks), without any progress.
+    #[must_use]
+    pub fn is_disk_stalled(&self) -> bool {
+        self.disk_wait() >= self.stall_limit()
+    }
+
+    /// Whether the node could win an election, but could not serve requests afterwards. With a
+    /// stalled log, it cannot win, because its vote does not become durable.
+    pub(crate) fn is_driver_stalled(&self) -> bool {
+        self.disk_stall.driver_wait >= self.stall_limit()
+    }
+
+    fn stall_limit(&self) -> u64 {
+        self.config.disk_stall_ticks.into()
+    }
+
+    fn remembered_max(&self) -> u64 {
+        REMEMBERED_LIMITS_MAX * self.stall_limit()
+    }
+
+    fn log_wait(&self) -> u64 {
+        let since = self.pending_writes.waiting_since();
+        since.map_or(0, |since| self.now - since)
+    }
+
+    fn disk_wait(&self) -> u64 {
+        self.log_wait().max(self.disk_stall.driver_wait)
+    }
+
+    /// A wait as a stall: 0 if it is too short to matter for the comparison.
+    fn stall_of(&self, wait: u64) -> u64 {
+        if wait * LONGER_FACTOR >= self.stall_limit() {
+            wait
+        } else {
+            0
+        }
+    }
+
+    pub(crate) fn remember_disk_stall(&mut self) {
+        let stall = self.disk_stall;
+        self.disk_stall.recent_log = self.remember(stall.recent_log, self.log_wait());
+        self.disk_stall.recent_driver = self.remember(stall.recent_driver, stall.driver_wait);
+    }
+
+    fn remember(&self, recent: RecentStall, wait: u64) -> RecentStall {
+        // A shorter stall must not keep the memory of a longer one alive.
+        let ticks = self.stall_of(wait).min(self.remembered_max());
+        if ticks < recent.ticks && self.now < recent.forget_at {
+            return recent;
+        }
+        if ticks == 0 {
+            return RecentStall::default();
+        }
+
+        let memory = MEMORY_TIMEOUTS * u64::from(self.config.election_timeout_ticks);
+        let forget_at = self.now + memory;
+        RecentStall { ticks, forget_at }
+    }
+
+    /// The longest present or recent stalls, for the leader.
+    pub(crate) fn stalls(&self) -> Stalls {
+        let longest = |recent: RecentStall, wait| {
+            u32::try_from(self.stall_of(wait).max(recent.ticks)).unwrap_or(u32::MAX)
+        };
+        let driver_ticks = longest(self.disk_stall.recent_driver, self.disk_stall.driver_wait);
+        Stalls {
+            log_ticks: longest(self.disk_stall.recent_log, self.log_wait()),
+            driver_ticks: driver_ticks.max(self.may_fail_to_replicate().into()),
+        }
+    }
+
+    /// Whether another voter, such as the previous leader, has had a similar stall of its driver.
+    /// Then the remaining voters may seem better only because they have not led yet.
+    fn is_driver_stall_shared(&self) -> bool {
+        let is_similar = |peer: &Progress| {
+            let ticks = u64::from(peer.stalls.driver_ticks).min(self.remembered_max());
+            ticks * LONGER_FACTOR >= self.disk_stall.driver_wait
+        };
+        self.best_transfer_target_where(is_similar).is_some()
+    }
+
+    /// Steps down if the disk has stalled, and another voter can do better. Returns whether it did.
+    pub(crate) fn step_down_if_stalled(&mut self) -> bool {
+        if !self.is_disk_stalled() {
+            return false;
+        }
+        let Some(term_start) = self.leadership().map(|leadership| leadership.term_start) else {
+            return false;
+        };
+
+        // The waits that are reasons to step down.
+        let log_wait = self.log_wait();
+        let driver_wait = self.disk_stall.driver_wait;
+        let log_counts = log_wait >= self.stall_limit();
+        let driver_counts = self.is_driver_stalled() && !self.is_driver_stall_shared();
+        let is_much_longer = |wait: u64, stall: u32| u64::from(stall) * LONGER_FACTOR < wait;
+
+        // A voter that is behind cannot win, so this node would only be elected again.
+        let needed = self.commit.max(term_start);
+        let is_better = |peer: &Progress| {
+            // Without a log, nothing works. So even a voter whose reads hang is better then.
+            peer.match_index >= needed
+                && ((log_counts && is_much_longer(log_wait, peer.stalls.log_ticks))
+                    || (driver_counts && is_much_longer(driver_wait, peer.stalls.longest())))
+        };
+        let stepped_down = self.best_transfer_target_where(is_better).is_some();
+
+        if stepped_down || self.now >= self.disk_stall.report_at {
+            self.disk_stall.report_at = self.now + self.stall_limit();
+            self.outbox.push(Effect::Event(Event::DiskStalled {
+                ticks: self.disk_wait(),
+                stepped_down,
+            }));
+        }
+
+        if stepped_down {
+            self.transfer_at_once(is_better);
+            self.become_follower(self.term, None);
+        }
+        stepped_down
+    }
+}

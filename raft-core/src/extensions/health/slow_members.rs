@@ -1,0 +1,256 @@
+//! Finds members that are much slower than a majority.
+//!
+//! A slow follower delays nobody, because a majority commits without it. But all requests pass
+//! through the leader, so a slow leader transfers its leadership. The paper has no such rule.
+//!
+//! Each node measures its own [`Delays`], and followers report them in their heartbeat responses.
+//! Three rules keep leadership from moving without need:
+//!
+//! - Members are compared with each other. If all are equally slow, none counts as slow.
+//! - A member must be slow without a break for some time. Short disturbances change nothing.
+//! - Leadership stops moving if that does not help. See [`crate::extensions::health::succession`].
+
+use alloc::vec::Vec;
+
+use crate::config::StateMachineKind;
+use crate::effect::{Effect, Event};
+use crate::membership::quorum::{self, Tally};
+use crate::raft::Raft;
+use crate::role::Role;
+use crate::types::{Index, NodeId};
+
+/// For how many election timeouts a member must be slow.
+const CONFIRM_TIMEOUTS: u64 = 3;
+
+/// Without writes, the time of a sync is not measured again, and a rate says nothing. So both count
+/// only after this many committed entries.
+pub(crate) const ENTRIES_MIN: u64 = 10;
+
+/// The fsync latency and CPU wait time of a node. See [`Raft::set_delays`].
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
+pub struct Delays {
+    /// The typical time to write and sync the log, in microseconds. None if it was not measured
+    /// recently.
+    pub sync_micros: Option<u32>,
+    /// How much the process waits for a CPU.
+    pub processor: ProcessorWait,
+}
+
+/// How much a process has recently had to wait for a CPU, in long pauses or in many short ones.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
+pub struct ProcessorWait {
+    /// The percentage of time in which the process could not run. It grows with the load, so it
+    /// cannot be compared between a leader and a follower.
+    pub time_percent: u8,
+    /// How much longer the process's work took because it waited for a CPU: 100 means twice as
+    /// long. The value is the same for busy and for idle processes on one machine.
+    pub slowdown_percent: u16,
+}
+
+impl ProcessorWait {
+    /// Whether this process loses a third of its time, and gets at most two thirds of the other's
+    /// speed.
+    fn is_much_slower_than(self, other: Self) -> bool {
+        let work_time = |wait: Self| 100 + u32::from(wait.slowdown_percent);
+        self.time_percent >= 33 && 2 * work_time(self) >= 3 * work_time(other)
+    }
+}
+
+/// Why a member is much slower than a quorum of the voters.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub enum Slowness {
+    /// The member gets too little CPU time.
+    Processor {
+        /// See [`ProcessorWait::time_percent`].
+        time_percent: u8,
+    },
+    /// The member's disk is slow.
+    Disk {
+        /// See [`Delays::sync_micros`].
+        sync_micros: u32,
+    },
+}
+
+/// A member that has been much slower than a majority without a break.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub(crate) struct SlowMember {
+    why: Slowness,
+    /// How long ago the leader noticed it.
+    ticks: u64,
+    /// The commit index at that time.
+    first_commit: Index,
+    /// Whether it has lasted long enough to act on it.
+    confirmed: bool,
+}
+
+impl Raft {
+    /// Reports this node's fsync latency and CPU wait time over about the last second. Without this
+    /// call, no member counts as slow.
+    ///
+    /// A member is slow if one of these conditions holds for three election timeouts:
+    ///
+    /// - It waits for a CPU for a third of the time, and runs at no more than two thirds of the
+    ///   speed that a quorum reaches.
+    ///
+    /// - Its fsyncs take three times as long as a quorum's, and 20 ms longer. With
+    ///   [`StateMachineKind::OnDisk`], every write waits for the leader's disk, so a difference of
+    ///   1 ms is enough.
+    ///
+    /// The leader then reports [`Event::MemberSlow`]. If the leader itself is slow, it transfers
+    /// leadership to a faster voter. If two transfers in a row do not help, the load probably makes
+    /// every leader slow, so the current leader stays for 1,800 election timeouts.
+    pub fn set_delays(&mut self, delays: Delays) {
+        self.delays = delays;
+    }
+
+    /// The slow members. Only the leader knows them.
+    pub fn slow_members(&self) -> impl Iterator<Item = (NodeId, Slowness)> {
+        let all = match &self.role {
+            Role::Leader(leadership) => Some(&leadership.slow),
+            _ => None,
+        };
+        let confirmed = all.into_iter().flatten().filter(|(_, slow)| slow.confirmed);
+        confirmed.map(|(node, slow)| (*node, slow.why))
+    }
+
+    pub(crate) fn is_slow_leader(&self) -> bool {
+        self.slow_members().any(|(node, _)| node == self.me().node)
+    }
+
+    /// How many entries this leader has committed per election timeout since it became slow. None
+    /// unless it is slow.
+    pub(crate) fn slow_commit_rate(&self) -> Option<u32> {
+        let Role::Leader(leadership) = &self.role else {
+            return None;
+        };
+        let slow = leadership.slow.get(&self.me().node)?;
+        if !slow.confirmed {
+            return None;
+        }
+
+        let entries = self.commit.0.saturating_sub(slow.first_commit.0);
+        let timeouts = slow.ticks / u64::from(self.config.election_timeout_ticks);
+        Some(u32::try_from(entries / timeouts).unwrap_or(u32::MAX))
+    }
+
+    /// Adds to the time for which members have been slow. Unlike other timers, it includes pauses
+    /// of this process, because most of a slow leader's time may consist of them.
+    pub(crate) fn count_slow_ticks(&mut self, elapsed_ticks: u32) {
+        // A single pause is not enough, however long it is.
+        let ticks = elapsed_ticks.min(self.config.election_timeout_ticks);
+        if let Some(leadership) = self.leadership() {
+            for slow in leadership.slow.values_mut() {
+                slow.ticks += u64::from(ticks);
+            }
+        }
+    }
+
+    /// Compares the delays of all members. The leader calls this on each tick.
+    pub(crate) fn find_slow_members(&mut self) {
+        let members = self.membership().members();
+        let slow_now: Vec<(NodeId, Slowness)> = members
+            .filter_map(|(member, _)| Some((member.node, self.compare_with_majority(member.node)?)))
+            .collect();
+
+        let is_slow_now = |node| slow_now.iter().any(|(slow, _)| *slow == node);
+        self.judge_succession(is_slow_now(self.me().node));
+
+        let confirm_ticks = CONFIRM_TIMEOUTS * u64::from(self.config.election_timeout_ticks);
+        let Role::Leader(leadership) = &mut self.role else {
+            return;
+        };
+
+        leadership.slow.retain(|&node, slow| {
+            if slow.confirmed && !is_slow_now(node) {
+                let event = Event::MemberNoLongerSlow { node };
+                self.outbox.push(Effect::Event(event));
+            }
+            is_slow_now(node)
+        });
+
+        for &(node, why) in &slow_now {
+            let slow = leadership.slow.entry(node).or_insert(SlowMember {
+                why,
+                ticks: 0,
+                first_commit: self.commit,
+                confirmed: false,
+            });
+            slow.why = why;
+
+            let is_current = matches!(why, Slowness::Processor { .. })
+                || self.commit >= slow.first_commit.plus(ENTRIES_MIN);
+            if !slow.confirmed && slow.ticks >= confirm_ticks && is_current {
+                slow.confirmed = true;
+                let event = Event::MemberSlow { node, why };
+                self.outbox.push(Effect::Event(event));
+            }
+        }
+    }
+
+    /// Why the node is much slower than a majority at the moment, if it is.
+    fn compare_with_majority(&self, node: NodeId) -> Option<Slowness> {
+        let delays = self.delays_of(node)?;
+
+        // Fast path: usually it is not even slower than a node without any delay.
+        let ideal = Delays {
+            sync_micros: Some(0),
+            processor: ProcessorWait::default(),
+        };
+        self.compare(delays, ideal)?;
+
+        // A predecessor that is still slow must not keep a slow successor from a third voter.
+        let excused = self.slow_predecessor().filter(|_| node == self.me().node);
+        let why_slower = |other| self.compare(delays, self.delays_of(other)?);
+        let is_faster = |other| Some(why_slower(other).is_some() || excused == Some(other));
+        if quorum::tally(self.membership(), is_faster) != Tally::Won {
+            return None;
+        }
+
+        let mut members = self.membership().members();
+        members.find_map(|(other, _)| why_slower(other.node))
+    }
+
+    /// Why a node with the delays `own` is much slower than one with `other`, if it is.
+    pub(crate) fn compare(&self, own: Delays, other: Delays) -> Option<Slowness> {
+        // The processor comes first. A leader needs it for everything, and a process that lacks it
+        // also measures long syncs.
+        if own.processor.is_much_slower_than(other.processor) {
+            let time_percent = own.processor.time_percent;
+            return Some(Slowness::Processor { time_percent });
+        }
+        if other.processor.is_much_slower_than(own.processor) {
+            return None;
+        }
+
+        let difference_min = match self.config.state_machine {
+            // No client waits for one disk, unless the leader's falls far behind.
+            StateMachineKind::InMemory => 20_000,
+            StateMachineKind::OnDisk => 1_000,
+        };
+
+        let sync_micros = own.sync_micros?;
+        let other_micros = u64::from(other.sync_micros?);
+        let slow_from = (3 * other_micros).max(other_micros + difference_min);
+        (u64::from(sync_micros) >= slow_from).then_some(Slowness::Disk { sync_micros })
+    }
+
+    /// The delays of a member. None if it does not answer.
+    fn delays_of(&self, node: NodeId) -> Option<Delays> {
+        let Role::Leader(leadership) = &self.role else {
+            return None;
+        };
+
+        let timeout = u64::from(self.config.election_timeout_ticks);
+        match leadership.peers.get(&node) {
+            Some(peer) => {
+                // Only heartbeat responses contain the delays.
+                let answers = peer.round > 0 && self.now - peer.heard_at < timeout;
+                answers.then_some(peer.delays)
+            }
+            // The leader is not among its peers.
+            None => Some(self.delays),
+        }
+    }
+}

@@ -1,0 +1,339 @@
+//! Stops a node that has proof of a *fork*: a second history with other committed entries.
+//!
+//! Raft rules that out, unless disks forget more than the survey can make up for. The proof is an
+//! entry that a leader has committed, and that contradicts an entry that is committed here. What is
+//! committed stays committed, so neither a former leader nor a delayed message can fake it.
+//!
+//! The proof does not say which history has the quorum. The leader may be an old copy that counts
+//! by an outdated membership, and must not stop the healthy majority. So a follower first only
+//! refuses that leader. It stops when its own history can no longer have a quorum.
+//!
+//! # States
+//!
+//! | state | the node follows | a snapshot or a repair may replace its log |
+//! | --- | --- | --- |
+//! | `Undisputed` | any leader | yes |
+//! | `Disputed` | any leader but the disputed one in its term | after a commit in a later term |
+//! | `Forked` | nobody: it rejects all messages, and never campaigns | no |
+//!
+//! An *opponent* is a member that is known to have the other history. "Running" stands for
+//! `Undisputed` or `Disputed`.
+//!
+//! | from | event | to |
+//! | --- | --- | --- |
+//! | running | a sole voter hears of an election or a commit that it had no part in | `Forked` |
+//! | running | proof from a member, not the sole voter, in the first membership | `Forked` |
+//! | `Undisputed` | any other proof | `Disputed` |
+//! | `Disputed` | any other proof, from another leader or term | a new `Disputed` |
+//! | `Disputed` | a message of the disputed leader: the node asks the other members | unchanged |
+//! | `Disputed` | no quorum is left without the opponents | `Forked` |
+//! | `Disputed` | a leader that the node follows has all its committed entries | `Undisputed` |
+//!
+//! If no quorum is left without the disputed leader alone, this node may have missed that the
+//! cluster has grown. It then stops only when each other member is an opponent, or has reported a
+//! log that is no newer than its own.
+//!
+//! The core does not store the state, so every start is `Undisputed`. See [`Effect::Forked`] for
+//! what the driver has to do.
+//!
+//! # Example
+//!
+//! Five voters have changed their membership once. 4@2 is the entry with index 4 and term 2.
+//! `tests/golden/fork_dispute_step_by_step.txt` runs these steps.
+//!
+//! 1. Nodes 1, 2 and 3 commit 4@2. Then node 1 crashes, and node 2 is disconnected.
+//! 2. Node 3 is rolled back, and forgets 4@2. Nodes 3 and 4 elect node 5, which commits 4@3.
+//! 3. Node 2 reconnects, and receives an append that shows 4@3 as committed. That is the proof.
+//!    Node 2 becomes `Disputed`, with node 5 as its only opponent.
+//! 4. At the next heartbeat of node 5, node 2 asks nodes 1, 3 and 4 for their logs.
+//! 5. Node 3 reports 4@3, and becomes an opponent. Nodes 1, 2 and 4 could still be a quorum.
+//! 6. Node 4 reports 4@3 too. Nodes 1 and 2 are no quorum, so node 2 becomes `Forked`. Its log
+//!    keeps 4@2 for the operator.
+
+use alloc::collections::BTreeSet;
+use alloc::vec::Vec;
+use core::fmt;
+
+use crate::effect::Effect;
+use crate::log::entries::Entries;
+use crate::membership::quorum::{self, Tally};
+use crate::message::{Envelope, LogReport, Message};
+use crate::raft::Raft;
+use crate::role::Role;
+use crate::types::{Index, LogId, MemberId, NodeId, Term};
+
+/// Proof of split brain: the cluster has two different committed histories. See [`Effect::Forked`].
+#[doc(alias = "split_brain")]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub struct Fork {
+    /// The leader of the other history.
+    pub leader: MemberId,
+    /// The term of the other history's leader.
+    pub term: Term,
+    /// The last entry that this node has committed.
+    pub committed: LogId,
+}
+
+impl fmt::Display for Fork {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(
+            f,
+            "node {} leads term {} with a history that contradicts what this node has committed up to entry {}",
+            self.leader.node, self.term, self.committed.index
+        )
+    }
+}
+
+impl core::error::Error for Fork {}
+
+/// What this node knows about other histories.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+pub(crate) enum History {
+    #[default]
+    Undisputed,
+    /// Another history exists, but this one may still have a quorum.
+    Disputed {
+        fork: Fork,
+        /// The nodes that are known to have the other history.
+        opponents: BTreeSet<NodeId>,
+        /// The nodes whose logs are no newer than this one, so that they have no newer membership.
+        not_ahead: BTreeSet<NodeId>,
+    },
+    /// The node has stopped.
+    Forked,
+}
+
+impl Raft {
+    /// Looks for proof of [split brain](crate#rollbacks) in an envelope from a non-member, which
+    /// the driver does not pass to [`receive`](Self::receive).
+    ///
+    /// This affects only a node that is the sole voter in its membership. Such a node may have
+    /// started from a copy of its disk from before the cluster grew, and then knows none of the
+    /// current members. The driver must have authenticated the sender as a node.
+    pub fn overhear(&mut self, envelope: &Envelope) {
+        self.step(|raft| {
+            if raft.check_envelope(envelope).is_ok() {
+                raft.stop_if_superseded(envelope);
+            }
+        });
+    }
+
+    /// Stops a sole voter if the envelope shows an election or a commit that it had no part in.
+    #[inline]
+    pub(crate) fn stop_if_superseded(&mut self, envelope: &Envelope) {
+        let membership = self.membership();
+        if membership.is_only_voter(self.me()) && self.is_superseded_by(envelope) {
+            self.stop_forked(self.fork_with(envelope));
+        }
+    }
+
+    /// Whether the envelope proves a fork to this node, which must be the sole voter.
+    fn is_superseded_by(&self, envelope: &Envelope) -> bool {
+        let (entry, commit) = match &envelope.message {
+            Message::AppendRequest { prev, commit, .. } => (*prev, *commit),
+            Message::SnapshotRequest { snapshot, .. } => (snapshot.last, snapshot.last.index),
+            Message::HeartbeatRequest { commit, .. } => (LogId::ZERO, *commit),
+            _ => return false,
+        };
+
+        // A node that receives its log again passes through memberships that are long gone.
+        let has_whole_log = self.claim.is_none() && self.survey.accepts(self.log.last());
+        let membership = self.membership();
+        let decides_alone = has_whole_log && self.memberships.current_at().index <= self.commit;
+        // If a removed node leads, then its history is the outdated one.
+        if !decides_alone || membership.removed().contains(&envelope.from.member.node) {
+            return false;
+        }
+
+        let term = envelope.term;
+        let leads = matches!(self.role, Role::Leader(_));
+        let has_missed_election = term > self.term || (term == self.term && leads);
+        let has_missed_commit = commit > self.log.last().index
+            || self.log.term_at(commit).is_some_and(|own| own > term)
+            || (entry.index <= commit && self.contradicts_committed(entry));
+        has_missed_election || has_missed_commit
+    }
+
+    /// Whether no log can have both this entry and the entries that are committed here.
+    pub(crate) fn contradicts_committed(&self, entry: LogId) -> bool {
+        // Terms never decrease along a log. That also decides for entries that are not here.
+        if entry.index > self.commit {
+            return entry.term < self.last_committed().term;
+        }
+
+        match self.log.term_at(entry.index) {
+            Some(term) => term != entry.term,
+            None => entry.term > self.log.base().term,
+        }
+    }
+
+    /// A leader's envelope contradicts the committed entry at `index`. Returns whether that proves
+    /// a fork, and acts on the proof.
+    pub(crate) fn dispute_if_forked(&mut self, envelope: &Envelope, index: Index) -> bool {
+        // A snapshot can tell a node of commits in a later term than its own. Then it may still hear
+        // a former leader with other entries, but that leader has never committed them.
+        if matches!(envelope.message, Message::AppendRequest { commit, .. } if commit < index) {
+            return false;
+        }
+
+        let fork = self.fork_with(envelope);
+        let is_member = self.membership().contains(fork.leader);
+        // No other membership has ever existed, so the leader has taken this history's quorum.
+        let is_first = self.memberships.current_at().index <= Self::BOOTSTRAP_ENTRY.index;
+        if is_member && is_first && !self.membership().is_only_voter(fork.leader) {
+            self.stop_forked(fork);
+            return true;
+        }
+
+        // The leader repeats its appends, and must not undo what the voters have answered.
+        if self.refuse_if_disputed(fork.leader, fork.term) {
+            return true;
+        }
+
+        // This history can only go on in a later term, and must not wait for the other one's logs.
+        self.become_follower(self.limit_term_jump(fork.term), None);
+        self.survey.best = LogId::ZERO;
+        self.survey.committed = LogId::ZERO;
+
+        self.history = History::Disputed {
+            fork,
+            opponents: BTreeSet::from_iter(is_member.then_some(fork.leader.node)),
+            not_ahead: BTreeSet::new(),
+        };
+        self.stop_if_outvoted();
+        true
+    }
+
+    /// Whether the sender is known to lead another history. Then this node asks the members which
+    /// history they have.
+    #[inline]
+    pub(crate) fn refuse_if_disputed(&mut self, leader: MemberId, term: Term) -> bool {
+        let History::Disputed { fork, .. } = &self.history else {
+            return false;
+        };
+        if (fork.leader, fork.term) != (leader, term) {
+            return false;
+        }
+
+        self.report_contradiction(leader);
+        let number = self.next_number();
+        let id = self.request_id(number);
+        // The leader would answer with another heartbeat, which leads here again.
+        let others: Vec<_> = self.other_members().filter(|&it| it != leader).collect();
+        for member in others {
+            self.send(member, Message::SurveyRequest { id }, None);
+        }
+        true
+    }
+
+    /// During a dispute, notes which history a member has according to its report.
+    pub(crate) fn compare_history(&mut self, member: MemberId, report: LogReport) {
+        let contradicts = self.contradicts_committed(report.committed);
+        let History::Disputed {
+            fork,
+            opponents,
+            not_ahead,
+        } = &mut self.history
+        else {
+            return;
+        };
+
+        // The term alone proves nothing, because both histories may have a leader in it.
+        let has_followed =
+            report.leader == Some(fork.leader.node) && report.committed.term == fork.term;
+        if has_followed || contradicts {
+            opponents.insert(member.node);
+        } else if report.last <= self.log.last() {
+            not_ahead.insert(member.node);
+        }
+        self.stop_if_outvoted();
+    }
+
+    /// Whether a node is known to have another history.
+    pub(crate) fn is_opponent(&self, node: NodeId) -> bool {
+        matches!(&self.history, History::Disputed { opponents, .. } if opponents.contains(&node))
+    }
+
+    /// Stops this node if its history can no longer have a quorum.
+    fn stop_if_outvoted(&mut self) {
+        let History::Disputed {
+            fork, not_ahead, ..
+        } = &self.history
+        else {
+            return;
+        };
+        let has_no_quorum_without = |is_missing: &dyn Fn(NodeId) -> bool| {
+            let refuses = |node| is_missing(node).then_some(false);
+            quorum::tally(self.membership(), refuses) == Tally::Lost
+        };
+
+        // One rolled-back node must not stop a healthy majority. If this membership has no quorum
+        // without that node, a member with a newer log may know a membership that has one.
+        let may_be_ahead =
+            |it: MemberId| !self.is_opponent(it.node) && !not_ahead.contains(&it.node);
+        let may_have_grown = has_no_quorum_without(&|node| node == fork.leader.node)
+            && self.other_members().any(may_be_ahead);
+
+        if has_no_quorum_without(&|node| self.is_opponent(node)) && !may_have_grown {
+            self.stop_forked(*fork);
+        }
+    }
+
+    /// Ends a dispute if another leader has `entry`, and that implies all that is committed here.
+    #[inline]
+    pub(crate) fn end_dispute_if_continued(&mut self, entry: LogId) {
+        // The first check is the fast path of every append. It also keeps `Forked` final, without
+        // relying on `check_envelope`.
+        if matches!(self.history, History::Disputed { .. })
+            && entry.index >= self.commit
+            && entry.term == self.last_committed().term
+        {
+            self.history = History::Undisputed;
+        }
+    }
+
+    /// Whether a snapshot may replace this log. During a dispute, it could belong to the other
+    /// history. A commit in a later term ends the dispute, because it takes a quorum.
+    pub(crate) fn may_replace_log(&self) -> bool {
+        match &self.history {
+            History::Undisputed => true,
+            History::Disputed { fork, .. } => self.last_committed().term > fork.term,
+            History::Forked => false,
+        }
+    }
+
+    /// Shows a peer the bounds of the last compacted terms, before a snapshot replaces its log. The
+    /// snapshot alone does not show whether it contradicts the peer's committed entries.
+    pub(crate) fn send_compacted_terms(&mut self, peer: MemberId) {
+        for prev in self.log.compacted_term_bounds() {
+            let number = self.next_number();
+            let message = Message::AppendRequest {
+                id: self.request_id(number),
+                prev,
+                entries: Entries::NONE,
+                commit: self.commit_to_send(),
+            };
+            self.send(peer, message, None);
+        }
+    }
+
+    fn fork_with(&self, envelope: &Envelope) -> Fork {
+        Fork {
+            leader: envelope.from.member,
+            term: envelope.term,
+            committed: self.last_committed(),
+        }
+    }
+
+    #[inline]
+    pub(crate) fn is_forked(&self) -> bool {
+        matches!(self.history, History::Forked)
+    }
+
+    fn stop_forked(&mut self, fork: Fork) {
+        self.history = History::Forked;
+        self.become_follower(self.term, None);
+        self.outbox.drop_held();
+        self.outbox.push(Effect::Forked(fork));
+    }
+}

@@ -1,0 +1,516 @@
+//! The newest log entries, in memory.
+//!
+//! They are stored in shared chunks. The appends to all peers, the disk write and the state machine
+//! can then use the same memory. Entries that were appended one by one become a chunk when they are
+//! first needed.
+
+use alloc::collections::VecDeque;
+use alloc::vec::Vec;
+use core::fmt;
+use core::hash::{Hash, Hasher};
+
+use crate::log::entries::Entries;
+use crate::log::entry::Entry;
+use crate::types::Index;
+
+/// The largest size of a chunk that consists of single appends. This is also the default size of an
+/// append, so that one chunk is enough for each.
+///
+/// Memory is freed in whole chunks, so the cache can exceed its limit by this much.
+const CHUNK_BYTES_MAX: usize = 1 << 20;
+
+/// The number of chunks at the end that are searched one by one.
+const NEAR: usize = 8;
+
+/// Entries that were added together, at least one.
+#[derive(Clone)]
+struct Chunk {
+    first: Index,
+    entries: Entries,
+    bytes: usize,
+}
+
+#[derive(Clone, Default)]
+pub(crate) struct LogCache {
+    chunks: VecDeque<Chunk>,
+    /// The entries after the chunks, which will become the next one.
+    open: Vec<Entry>,
+    open_bytes: usize,
+    /// The size of all entries.
+    bytes: usize,
+}
+
+fn bytes_of(entries: &[Entry]) -> usize {
+    entries.iter().map(Entry::len_bytes).sum()
+}
+
+impl Chunk {
+    /// The number of its entries before `index`.
+    fn count_before(&self, index: Index) -> usize {
+        let count = usize::try_from(index.0.saturating_sub(self.first.0));
+        count.map_or(self.entries.count(), |count| {
+            count.min(self.entries.count())
+        })
+    }
+
+    /// The index after its last entry.
+    fn end(&self) -> Index {
+        Index(self.first.0 + self.entries.count() as u64)
+    }
+
+    /// Whether it starts at `from`, and neither exceeds `to` nor `bytes_max`.
+    #[inline]
+    fn fits(&self, from: Index, to: Index, bytes_max: usize) -> bool {
+        self.first == from && self.end().0 <= to.0 + 1 && self.bytes <= bytes_max
+    }
+
+    /// Removes its first `count` entries, and returns their size.
+    fn skip(&mut self, count: usize) -> usize {
+        let removed = bytes_of(self.entries.get(..count).unwrap_or_default());
+        self.first = Index(self.first.0 + count as u64);
+        self.entries = core::mem::take(&mut self.entries).skip(count);
+        self.bytes -= removed;
+        removed
+    }
+}
+
+impl LogCache {
+    pub(crate) fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    /// Adds an entry at the end.
+    pub(crate) fn push(&mut self, entry: Entry) {
+        let bytes = entry.len_bytes();
+        // Larger chunks would stay in memory for longer than necessary.
+        if self.open_bytes + bytes > CHUNK_BYTES_MAX {
+            self.close();
+        }
+
+        self.bytes += bytes;
+        self.open_bytes += bytes;
+        self.open.push(entry);
+    }
+
+    /// Appends the entries as a separate chunk.
+    pub(crate) fn extend(&mut self, entries: Entries) {
+        self.close();
+        let Some(first) = entries.first() else {
+            return;
+        };
+
+        let first = first.id.index;
+        let bytes = bytes_of(&entries);
+        self.bytes += bytes;
+        self.chunks.push_back(Chunk {
+            first,
+            entries,
+            bytes,
+        });
+    }
+
+    /// Turns the open entries into a chunk.
+    #[inline]
+    fn close(&mut self) {
+        if !self.open.is_empty() {
+            self.close_open();
+        }
+    }
+
+    #[inline(never)]
+    fn close_open(&mut self) {
+        let Some(first) = self.open.first().map(|first| first.id.index) else {
+            return;
+        };
+
+        // A single entry can be stored without a list.
+        let single = self.open.pop_if(|last| last.id.index == first);
+        let entries = match single {
+            Some(entry) => Entries::one(entry),
+            None => self.open.drain(..).collect(),
+        };
+
+        self.chunks.push_back(Chunk {
+            first,
+            entries,
+            bytes: core::mem::take(&mut self.open_bytes),
+        });
+    }
+
+    /// The position of the chunk that contains `index`.
+    fn position(&self, index: Index) -> Option<usize> {
+        // Fast path: usually it is one of the newest.
+        let count = self.chunks.len();
+        for at in (count.saturating_sub(NEAR)..count).rev() {
+            let chunk = self.chunks.get(at)?;
+            if chunk.first <= index {
+                return (index < chunk.end()).then_some(at);
+            }
+        }
+
+        let after = self.chunks.partition_point(|chunk| chunk.first <= index);
+        after.checked_sub(1)
+    }
+
+    /// See [`Log::slice`](crate::log::Log::slice). If one chunk has all the entries, nothing is
+    /// copied.
+    #[inline]
+    pub(crate) fn slice(
+        &mut self,
+        from: Index,
+        to: Index,
+        bytes_max: usize,
+    ) -> Option<(Entries, usize)> {
+        self.close();
+
+        // Fast path: usually it is the newest chunk.
+        let newest = self.chunks.back()?;
+        if newest.fits(from, to, bytes_max) {
+            return Some((newest.entries.clone(), newest.bytes));
+        }
+
+        self.slice_older(from, to, bytes_max)
+    }
+
+    #[inline(never)]
+    fn slice_older(&self, from: Index, to: Index, bytes_max: usize) -> Option<(Entries, usize)> {
+        // Often it is the chunk before: a follower learns with one append that the last one is
+        // committed.
+        let before = self.chunks.get(self.chunks.len().wrapping_sub(2));
+        if let Some(before) = before
+            && before.end() > to
+            && before.fits(from, to, bytes_max)
+        {
+            return Some((before.entries.clone(), before.bytes));
+        }
+
+        let combined;
+        let chunk = match self.single_chunk(from, to, bytes_max) {
+            Some(chunk) => chunk,
+            None => {
+                combined = self.combine(from, to, bytes_max)?;
+                &combined
+            }
+        };
+        Some((chunk.entries.clone(), chunk.bytes))
+    }
+
+    /// The chunk that is exactly the requested slice, unless it is the newest one.
+    #[inline(never)]
+    fn single_chunk(&self, from: Index, to: Index, bytes_max: usize) -> Option<&Chunk> {
+        let at = self.position(from)?;
+        let chunk = self.chunks.get(at)?;
+        if !chunk.fits(from, to, bytes_max) {
+            return None;
+        }
+
+        // The chunk ends with `to`, so it is the whole slice.
+        if chunk.end() > to {
+            return Some(chunk);
+        }
+
+        // If the next entry fits too, the slice has to contain it.
+        let next = self.chunks.get(at + 1)?.entries.first()?;
+        (chunk.bytes + next.len_bytes() > bytes_max).then_some(chunk)
+    }
+
+    /// Creates a slice from parts of one or more chunks.
+    #[inline(never)]
+    fn combine(&self, from: Index, to: Index, bytes_max: usize) -> Option<Chunk> {
+        if from > to {
+            return None;
+        }
+        let at = self.position(from)?;
+        let chunk = self.chunks.get(at)?;
+
+        let mut bytes = 0;
+        let mut fits = |entry: &&Entry| {
+            let sum = bytes + entry.len_bytes();
+            let fits = entry.id.index <= to && (sum <= bytes_max || entry.id.index == from);
+            if fits {
+                bytes = sum;
+            }
+            fits
+        };
+
+        let skip = chunk.count_before(from);
+        let matching = chunk.entries.iter().skip(skip).take_while(&mut fits);
+        let count = matching.count();
+        let part = chunk.entries.clone().skip(skip).take(count);
+
+        // The slice ends within this chunk, so it can share the chunk's memory.
+        if skip + count < chunk.entries.len() {
+            return Some(Chunk {
+                first: from,
+                entries: part,
+                bytes,
+            });
+        }
+
+        let after = self.chunks.range(at + 1..).flat_map(|chunk| &chunk.entries);
+        let mut after = after.take_while(&mut fits).cloned().peekable();
+        let entries = match after.peek() {
+            None => part,
+            Some(_) => part.into_iter().chain(after).collect::<Vec<Entry>>().into(),
+        };
+        Some(Chunk {
+            first: from,
+            entries,
+            bytes,
+        })
+    }
+
+    pub(crate) fn get(&self, index: Index) -> Option<&Entry> {
+        if let Some(at) = self.position(index) {
+            let chunk = self.chunks.get(at)?;
+            return chunk.entries.get(chunk.count_before(index));
+        }
+
+        // The entry may not belong to a chunk yet.
+        let nth = index.0.checked_sub(self.open.first()?.id.index.0)?;
+        self.open.get(usize::try_from(nth).ok()?)
+    }
+
+    /// The size of the entries after `index`.
+    pub(crate) fn bytes_after(&self, index: Index) -> usize {
+        let mut bytes = 0;
+        for chunk in self.chunks.iter().rev() {
+            if chunk.first <= index {
+                let after = chunk.entries.get(chunk.count_before(index.next())..);
+                bytes += bytes_of(after.unwrap_or_default());
+                break;
+            }
+            bytes += chunk.bytes;
+        }
+
+        let open = self.open.iter().filter(|entry| entry.id.index > index);
+        bytes + open.map(Entry::len_bytes).sum::<usize>()
+    }
+
+    /// Removes the entries from `from` on.
+    pub(crate) fn truncate(&mut self, from: Index) {
+        self.close();
+
+        // First, the chunks that lie completely after the index.
+        while let Some(chunk) = self.chunks.back()
+            && chunk.first >= from
+        {
+            self.bytes -= chunk.bytes;
+            self.chunks.pop_back();
+        }
+
+        // The index may be in the middle of the last remaining chunk.
+        if let Some(chunk) = self.chunks.back_mut() {
+            let kept = chunk.count_before(from);
+            let removed = bytes_of(chunk.entries.get(kept..).unwrap_or_default());
+            chunk.entries = core::mem::take(&mut chunk.entries).take(kept);
+            chunk.bytes -= removed;
+            self.bytes -= removed;
+        }
+    }
+
+    /// Removes the entries up to `up_to`.
+    pub(crate) fn compact(&mut self, up_to: Index) {
+        self.trim(up_to, 0);
+    }
+
+    /// Removes the oldest entries until the rest has at most `bytes_max` bytes. Keeps everything
+    /// after `up_to`.
+    pub(crate) fn trim(&mut self, up_to: Index, bytes_max: usize) {
+        if self.bytes <= bytes_max {
+            return;
+        }
+
+        self.close();
+        while self.bytes > bytes_max
+            && let Some(oldest) = self.chunks.front_mut()
+            && oldest.first <= up_to
+        {
+            // Dropping a whole chunk is cheaper than counting its entries.
+            let drops_all = self.bytes - oldest.bytes >= bytes_max || oldest.entries.count() == 1;
+            if drops_all && oldest.end() <= up_to.next() {
+                self.bytes -= oldest.bytes;
+                self.chunks.pop_front();
+                continue;
+            }
+
+            // Only a part of this chunk has to go.
+            let mut excess = self.bytes - bytes_max;
+            let removed = oldest.entries.iter().take_while(|entry| {
+                let remove = excess > 0 && entry.id.index <= up_to;
+                excess = excess.saturating_sub(entry.len_bytes());
+                remove
+            });
+            let count = removed.count();
+            self.bytes -= oldest.skip(count);
+
+            // The rest of this chunk has to stay, and so do all later ones.
+            if !oldest.entries.is_empty() {
+                return;
+            }
+            self.chunks.pop_front();
+        }
+    }
+
+    fn iter(&self) -> impl Iterator<Item = &Entry> {
+        let closed = self.chunks.iter().flat_map(|chunk| &chunk.entries);
+        closed.chain(&self.open)
+    }
+}
+
+/// Compares the entries, not how they are divided into chunks.
+impl PartialEq for LogCache {
+    fn eq(&self, other: &Self) -> bool {
+        self.iter().eq(other.iter())
+    }
+}
+
+impl Eq for LogCache {}
+
+impl Hash for LogCache {
+    fn hash<H: Hasher>(&self, state: &mut H) {
+        self.iter().for_each(|entry| entry.hash(state));
+    }
+}
+
+impl fmt::Debug for LogCache {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_list().entries(self.iter()).finish()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::log::entry::Payload;
+    use crate::types::LogId;
+    use alloc::vec;
+    use bytes::Bytes;
+    use proptest::prelude::*;
+
+    /// An entry of 1 to 3 bytes.
+    fn entry(index: u64) -> Entry {
+        let bytes = Bytes::from(vec![index as u8; 1 + index as usize % 3]);
+        Entry {
+            id: LogId::new(index, 1),
+            payload: Payload::Command(bytes),
+        }
+    }
+
+    /// A slice of one chunk shares its memory. A slice of several chunks is a copy.
+    #[test]
+    fn a_chunk_is_shared() {
+        let mut tail = LogCache::default();
+        (1..=3).for_each(|index| tail.push(entry(index)));
+        let (chunk, _) = tail.slice(Index(1), Index(3), usize::MAX).unwrap();
+        let (again, _) = tail.slice(Index(1), Index(9), usize::MAX).unwrap();
+        let (part, _) = tail.slice(Index(2), Index(3), usize::MAX).unwrap();
+        assert_eq!(chunk.as_ptr(), again.as_ptr());
+        assert_eq!(chunk.get(1..).unwrap().as_ptr(), part.as_ptr());
+        tail.push(entry(4));
+        let (all, _) = tail.slice(Index(1), Index(4), usize::MAX).unwrap();
+        assert_eq!(all.len(), 4);
+        assert_ne!(all.as_ptr(), chunk.as_ptr());
+    }
+
+    #[test]
+    fn a_chunk_is_closed_when_it_is_large() {
+        let mut tail = LogCache::default();
+        let large = |index| Entry {
+            id: LogId::new(index, 1),
+            payload: Payload::Command(Bytes::from(vec![0; CHUNK_BYTES_MAX / 2])),
+        };
+        (1..=3).for_each(|index| tail.push(large(index)));
+        assert_eq!(tail.chunks.len(), 2);
+        let (first, bytes) = tail.slice(Index(1), Index(3), CHUNK_BYTES_MAX).unwrap();
+        assert_eq!((first.len(), bytes), (1, CHUNK_BYTES_MAX / 2 + 32));
+    }
+
+    #[derive(Clone, Debug)]
+    enum Step {
+        Push,
+        Extend(usize),
+        Truncate(u64),
+        CutFront(u64),
+        Trim(u64, usize),
+        Slice(u64, u64, usize),
+    }
+
+    fn step() -> impl Strategy<Value = Step> {
+        prop_oneof![
+            4 => Just(Step::Push),
+            4 => (0usize..20).prop_map(Step::Extend),
+            1 => (1u64..60).prop_map(Step::Truncate),
+            1 => (0u64..60).prop_map(Step::CutFront),
+            2 => (0u64..60, 0usize..2000).prop_map(|(up_to, bytes)| Step::Trim(up_to, bytes)),
+            6 => (0u64..60, 0u64..60, 0usize..1000).prop_map(|(from, to, bytes)| Step::Slice(from, to, bytes)),
+        ]
+    }
+
+    proptest! {
+        /// Compares the cache with a plain list.
+        #[test]
+        #[ignore = "slow; use cargo xtask test"]
+        fn as_a_plain_list(steps in prop::collection::vec(step(), 0..60)) {
+            let mut tail = LogCache::default();
+            let mut list: Vec<Entry> = Vec::new();
+            let mut next = 1;
+            for step in steps {
+                match step {
+                    Step::Push => {
+                        list.push(entry(next));
+                        tail.push(entry(next));
+                        next += 1;
+                    }
+                    Step::Extend(count) => {
+                        let more: Vec<Entry> = (next..).take(count).map(entry).collect();
+                        list.extend(more.iter().cloned());
+                        tail.extend(more.into());
+                        next += count as u64;
+                    }
+                    Step::Truncate(from) => {
+                        // Truncating entries that were already trimmed would leave a gap.
+                        let from = from.max(list.first().map_or(next, |first| first.id.index.0));
+                        list.retain(|entry| entry.id.index.0 < from);
+                        tail.truncate(Index(from));
+                        next = next.min(from);
+                    }
+                    Step::CutFront(up_to) => {
+                        list.retain(|entry| entry.id.index.0 > up_to);
+                        tail.compact(Index(up_to));
+                    }
+                    Step::Trim(up_to, bytes_max) => {
+                        while bytes_of(&list) > bytes_max && list.first().is_some_and(|first| first.id.index.0 <= up_to) {
+                            list.remove(0);
+                        }
+                        tail.trim(Index(up_to), bytes_max);
+                    }
+                    Step::Slice(from, to, bytes_max) => {
+                        let mut bytes = 0;
+                        let expected: Vec<Entry> = list.iter().skip_while(|entry| entry.id.index.0 < from)
+                            .take_while(|entry| {
+                                bytes += entry.len_bytes();
+                                entry.id.index.0 <= to && (bytes <= bytes_max || entry.id.index.0 == from)
+                            })
+                            .cloned().collect();
+                        let held = list.first().is_some_and(|first| first.id.index.0 <= from);
+                        let expected = (held && !expected.is_empty()).then(|| {
+                            let bytes = bytes_of(&expected);
+                            (Entries::from(expected), bytes)
+                        });
+                        prop_assert_eq!(tail.slice(Index(from), Index(to), bytes_max), expected);
+                    }
+                }
+                prop_assert!(tail.iter().eq(&list));
+                prop_assert_eq!(tail.bytes(), bytes_of(&list));
+                for index in 0..next + 2 {
+                    let expected = list.iter().find(|entry| entry.id.index.0 == index);
+                    prop_assert_eq!(tail.get(Index(index)), expected);
+                    let after = list.iter().filter(|entry| entry.id.index.0 > index);
+                    let after: usize = after.map(Entry::len_bytes).sum();
+                    prop_assert_eq!(tail.bytes_after(Index(index)), after);
+                }
+            }
+        }
+    }
+}

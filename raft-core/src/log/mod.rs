@@ -1,0 +1,435 @@
+//! The log as the core knows it: the terms of all entries, and the newest entries themselves.
+//!
+//! The terms are stored as runs of equal terms. They are enough for every consistency check, and
+//! need little memory. The driver reads older entries from disk.
+
+pub(crate) mod cache;
+pub(crate) mod entries;
+pub(crate) mod entry;
+pub(crate) mod sizes;
+
+use alloc::vec::Vec;
+
+use crate::log::cache::LogCache;
+use crate::log::entries::Entries;
+use crate::log::entry::{Entry, Payload};
+use crate::types::{Index, LogId, Term};
+
+/// The most terms that a log remembers after their entries were compacted.
+const COMPACTED_TERMS_MAX: usize = 8;
+
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub(crate) struct Log {
+    /// The last compacted entry, right before the first one of the log.
+    base: LogId,
+    last: LogId,
+    /// The first index and the term of each run, in ascending order. They cover all entries after
+    /// the base.
+    runs: Vec<(Index, Term)>,
+    /// The first known entry of each of the last terms that this process has compacted.
+    compacted_terms: Vec<LogId>,
+    /// The newest entries, up to `last`.
+    cache: LogCache,
+}
+
+impl Log {
+    /// A log that starts after `base`.
+    pub(crate) fn empty(base: LogId) -> Self {
+        Self {
+            base,
+            last: base,
+            runs: Vec::new(),
+            compacted_terms: Vec::new(),
+            cache: LogCache::default(),
+        }
+    }
+
+    /// A log that was read from disk.
+    ///
+    /// If the runs are invalid, returns where the first wrong run begins, and where the one before
+    /// it does.
+    pub(crate) fn from_runs(
+        base: LogId,
+        runs: Vec<(Index, Term)>,
+        last: Index,
+    ) -> Result<Self, (Index, Index)> {
+        if last < base.index {
+            return Err((last, base.index));
+        }
+
+        // The first entry of the previous run.
+        let mut before = base;
+        for (position, &(first, term)) in runs.iter().enumerate() {
+            // The first run starts right after the base. It may continue the base's term.
+            let follows = if position == 0 {
+                first == base.index.next() && term >= before.term
+            } else {
+                first > before.index && term > before.term
+            };
+            if !follows || first > last {
+                return Err((first, before.index));
+            }
+            before = LogId { index: first, term };
+        }
+
+        // Entries without a run would have no known term.
+        if runs.is_empty() && last != base.index {
+            return Err((last, base.index));
+        }
+
+        Ok(Self {
+            base,
+            last: LogId {
+                index: last,
+                term: before.term,
+            },
+            runs,
+            compacted_terms: Vec::new(),
+            cache: LogCache::default(),
+        })
+    }
+
+    /// The size of the entries in memory.
+    pub(crate) fn cache_bytes(&self) -> usize {
+        self.cache.bytes()
+    }
+
+    /// The size of the entries after `index` that are in memory.
+    pub(crate) fn bytes_after(&self, index: Index) -> usize {
+        self.cache.bytes_after(index)
+    }
+
+    pub(crate) fn base(&self) -> LogId {
+        self.base
+    }
+
+    pub(crate) fn last(&self) -> LogId {
+        self.last
+    }
+
+    /// The term of the entry at `index`. None before the base and after the last entry.
+    pub(crate) fn term_at(&self, index: Index) -> Option<Term> {
+        // Fast path: most questions are about the newest entry.
+        if index == self.last.index {
+            return Some(self.last.term);
+        }
+        if index == self.base.index {
+            return Some(self.base.term);
+        }
+        if index < self.base.index || index > self.last.index {
+            return None;
+        }
+
+        // Most other questions are about entries of the current term.
+        if let Some(&(first, term)) = self.runs.last()
+            && first <= index
+        {
+            return Some(term);
+        }
+
+        let position = self.runs.partition_point(|&(first, _)| first <= index);
+        self.runs
+            .get(position.checked_sub(1)?)
+            .map(|&(_, term)| term)
+    }
+
+    /// Whether the log contains this entry, or starts right after it.
+    pub(crate) fn contains(&self, id: LogId) -> bool {
+        self.term_at(id.index) == Some(id.term)
+    }
+
+    /// The last entry up to `index` whose term is not higher than `term`, or the base.
+    ///
+    /// After a conflict, no later entry can be in both logs. So the follower suggests this entry,
+    /// and the leader continues its search there (paper §5.3).
+    pub(crate) fn last_at_or_below(&self, index: Index, term: Term) -> LogId {
+        // A follower's log may be shorter than the leader's.
+        let index = index.min(self.last.index);
+        let position = self
+            .runs
+            .partition_point(|&(first, run)| first <= index && run <= term);
+
+        // All entries of this log are too new. The logs can only match up to the base.
+        let Some(&(_, run_term)) = position.checked_sub(1).and_then(|at| self.runs.get(at)) else {
+            return self.base;
+        };
+
+        let run_end = self
+            .runs
+            .get(position)
+            .map_or(self.last.index, |&(next, _)| next.previous());
+        LogId {
+            index: run_end.min(index),
+            term: run_term,
+        }
+    }
+
+    pub(crate) fn append(&mut self, entry: Entry) {
+        self.extend_runs(entry.id);
+        self.cache.push(entry);
+    }
+
+    pub(crate) fn append_all(&mut self, entries: Entries) {
+        entries.iter().for_each(|entry| self.extend_runs(entry.id));
+        self.cache.extend(entries);
+    }
+
+    fn extend_runs(&mut self, id: LogId) {
+        let last = self.last;
+        assert!(
+            id.index == last.index.next(),
+            "entry {id} does not follow {last}"
+        );
+        assert!(id.term >= last.term, "terms decrease from {last} to {id}");
+
+        // A leader usually appends many entries in its term. They need no further memory here.
+        if id.term != last.term || self.runs.is_empty() {
+            self.runs.push((id.index, id.term));
+        }
+        self.last = id;
+    }
+
+    /// Removes the entries from `from` on.
+    pub(crate) fn truncate(&mut self, from: Index) {
+        assert!(
+            from > self.base.index,
+            "cannot truncate from {from}, because a snapshot covers it"
+        );
+
+        self.cache.truncate(from);
+        while self.runs.last().is_some_and(|&(first, _)| first >= from) {
+            self.runs.pop();
+        }
+
+        self.last = LogId {
+            index: self.last.index.min(from.previous()),
+            term: self.runs.last().map_or(self.base.term, |&(_, term)| term),
+        };
+    }
+
+    /// Removes the entries up to `up_to`, which becomes the new base.
+    pub(crate) fn compact(&mut self, up_to: Index) {
+        let Some(term) = self.term_at(up_to) else {
+            return;
+        };
+
+        let passed = self.runs.partition_point(|&(first, _)| first <= up_to);
+        self.remember_terms(passed);
+        self.runs.drain(..passed.saturating_sub(1));
+
+        // The run that contains `up_to` may continue after it.
+        let next_run = self
+            .runs
+            .get(1)
+            .map_or(self.last.index.next(), |&(first, _)| first);
+        if let Some((first, _)) = self.runs.first_mut()
+            && *first <= up_to
+        {
+            if next_run > up_to.next() {
+                *first = up_to.next();
+            } else {
+                self.runs.remove(0);
+            }
+        }
+
+        self.cache.compact(up_to);
+        self.base = LogId { index: up_to, term };
+    }
+
+    /// Remembers where the first `count` runs begin.
+    fn remember_terms(&mut self, count: usize) {
+        let terms = &mut self.compacted_terms;
+        let runs = self.runs.iter().take(count);
+        terms.extend(runs.map(|&(index, term)| LogId { index, term }));
+        terms.dedup_by_key(|first| first.term);
+        terms.drain(..terms.len().saturating_sub(COMPACTED_TERMS_MAX));
+    }
+
+    /// The first and the last known entry of each compacted term that is remembered.
+    ///
+    /// The base is left out. Probes ask about it, and its refusal would count as their answer.
+    pub(crate) fn compacted_term_bounds(&self) -> Vec<LogId> {
+        let mut bounds = Vec::new();
+        for (position, &first) in self.compacted_terms.iter().enumerate() {
+            let next = self.compacted_terms.get(position + 1);
+            let index = next.unwrap_or(&self.base).index.previous();
+            if first.index <= index {
+                bounds.extend([first, LogId { index, ..first }]);
+            }
+        }
+        bounds.dedup();
+        bounds
+    }
+
+    /// Returns entries from `from` to `to`, and their size. They have at most `bytes_max` bytes,
+    /// but there is always at least one.
+    ///
+    /// Returns none if the first entry is not in memory, or if `from` is after `to`.
+    #[inline]
+    pub(crate) fn slice(
+        &mut self,
+        from: Index,
+        to: Index,
+        bytes_max: usize,
+    ) -> Option<(Entries, usize)> {
+        self.cache.slice(from, to, bytes_max)
+    }
+
+    /// Whether the entries from `first` on have at most `bytes_max` bytes. Entries that are not in
+    /// memory do not count.
+    pub(crate) fn fits(&self, first: Index, bytes_max: usize) -> bool {
+        let mut bytes = 0;
+        let mut index = first;
+        while index <= self.last().index {
+            bytes += self.cache.get(index).map_or(0, Entry::len_bytes);
+            if bytes > bytes_max {
+                return false;
+            }
+            index = index.next();
+        }
+        true
+    }
+
+    /// Whether the entry at `index` may be a command. This is unknown for entries that are not in
+    /// memory.
+    pub(crate) fn may_be_command(&self, index: Index) -> bool {
+        let entry = self.cache.get(index);
+        entry.is_none_or(|entry| matches!(entry.payload, Payload::Command(_)))
+    }
+
+    /// Removes the oldest entries from memory until the rest has at most `bytes_max` bytes. Keeps
+    /// everything after `up_to`.
+    pub(crate) fn trim(&mut self, up_to: Index, bytes_max: usize) {
+        self.cache.trim(up_to, bytes_max);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use alloc::vec;
+    use bytes::Bytes;
+    use proptest::prelude::*;
+
+    fn log(terms: &[u64]) -> Log {
+        let mut log = Log::empty(LogId::ZERO);
+        for (i, &term) in terms.iter().enumerate() {
+            log.append(Entry {
+                id: LogId::new(i as u64 + 1, term),
+                payload: Payload::Command(Bytes::from_static(b"x")),
+            });
+        }
+        log
+    }
+
+    /// The follower suggests the last entry that the leader may have.
+    #[test]
+    fn conflict_search() {
+        let log = log(&[3, 3, 4, 4, 4]);
+        for (index, term, expected) in [
+            (5, 9, (5, 4)),
+            (5, 4, (5, 4)),
+            (5, 3, (2, 3)),
+            (5, 2, (0, 0)),
+            (9, 9, (5, 4)),
+            (1, 3, (1, 3)),
+        ] {
+            assert_eq!(
+                log.last_at_or_below(Index(index), Term(term)),
+                LogId::new(expected.0, expected.1)
+            );
+        }
+    }
+
+    #[test]
+    fn runs_that_do_not_add_up_are_refused() {
+        let base = LogId::new(10, 3);
+        let run = |first, term| (Index(first), Term(term));
+        let good = Log::from_runs(base, vec![run(11, 3), run(13, 5)], Index(14)).unwrap();
+        assert_eq!(good.last(), LogId::new(14, 5));
+        assert_eq!(good.term_at(Index(12)), Some(Term(3)));
+        assert_eq!(good.term_at(Index(10)), Some(Term(3)));
+        assert_eq!(good.term_at(Index(9)), None);
+
+        for (runs, last) in [
+            (vec![run(12, 3)], 14),
+            (vec![run(11, 2)], 14),
+            (vec![run(11, 3), run(13, 3)], 14),
+            (vec![run(11, 3), run(11, 4)], 14),
+            (vec![run(11, 3), run(15, 4)], 14),
+            (vec![], 14),
+            (vec![], 9),
+        ] {
+            assert!(Log::from_runs(base, runs, Index(last)).is_err());
+        }
+    }
+
+    #[test]
+    fn the_cache_is_limited_and_keeps_newer_entries() {
+        let mut log = log(&[1; 10]);
+        let each = 1 + Entry::OVERHEAD_BYTES;
+        log.trim(Index(4), 2 * each);
+        assert_eq!(
+            log.slice(Index(4), Index(10), usize::MAX),
+            None,
+            "not in memory any more"
+        );
+        assert_eq!(
+            log.slice(Index(5), Index(10), usize::MAX).unwrap().0.len(),
+            6,
+            "entries after 4 stay"
+        );
+        assert_eq!(
+            log.slice(Index(5), Index(10), 1).unwrap().0.len(),
+            1,
+            "an oversized entry goes alone"
+        );
+        assert_eq!(
+            log.slice(Index(5), Index(6), usize::MAX).unwrap().0.len(),
+            2
+        );
+        assert_eq!(log.slice(Index(11), Index(11), usize::MAX), None);
+        assert_eq!(
+            log.term_at(Index(1)),
+            Some(Term(1)),
+            "terms are known of all of it"
+        );
+    }
+
+    proptest! {
+        /// Compares the log with a plain list of terms.
+        #[test]
+        fn as_a_plain_list(
+            mut terms in prop::collection::vec(1u64..5, 0..12), front in 0u64..13,
+            cut in 1u64..14, index in 0u64..14, term in 0u64..6, more in prop::collection::vec(5u64..7, 0..3),
+        ) {
+            terms.sort_unstable();
+            let mut view = log(&terms);
+            view.truncate(Index(cut));
+            terms.truncate(cut as usize - 1);
+            let mut more = more;
+            more.sort_unstable();
+            for term in more {
+                terms.push(term);
+                view.append(Entry { id: LogId::new(terms.len() as u64, term), payload: Payload::Noop });
+            }
+            // After compaction, only the last removed entry is still known.
+            let front = front.min(terms.len() as u64);
+            view.compact(Index(front));
+            let term_of = |i: u64| if i == 0 { 0 } else { terms[i as usize - 1] };
+            prop_assert_eq!(view.base(), LogId::new(front, term_of(front)));
+            let rebuilt = Log::from_runs(view.base(), view.runs.clone(), view.last.index);
+            prop_assert_eq!(rebuilt.map(|log| (log.runs, log.last)), Ok((view.runs.clone(), view.last)), "runs add up");
+            let kept = terms.len() as u64 - front;
+            prop_assert_eq!(view.slice(Index(front + 1), view.last.index, usize::MAX).map_or(0, |(kept, _)| kept.len()) as u64, kept);
+            prop_assert_eq!(view.last(), LogId::new(terms.len() as u64, terms.last().copied().unwrap_or(0)));
+            for i in 0..16u64 {
+                let expected = if i < front { None } else if i == 0 { Some(0) } else { terms.get(i as usize - 1).copied() };
+                prop_assert_eq!(view.term_at(Index(i)), expected.map(Term));
+            }
+            let best = (front + 1..=terms.len() as u64).rev().find(|&i| i <= index && terms[i as usize - 1] <= term);
+            let expected = best.map_or(view.base(), |i| LogId::new(i, terms[i as usize - 1]));
+            prop_assert_eq!(view.last_at_or_below(Index(index), Term(term)), expected);
+        }
+    }
+}

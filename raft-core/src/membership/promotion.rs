@@ -1,0 +1,98 @@
+//! Promotes learners to voters when they have caught up (thesis §4.2.1).
+//!
+//! The leader measures replication to a learner in rounds. A round ends when the learner has the
+//! entry that was the leader's last one at the start. If a round takes less than an election
+//! timeout, the learner is fast enough: as a voter, it would delay commits no longer than an
+//! election does.
+//!
+//! The membership says which learners are to be promoted, so a new leader continues, with new
+//! rounds.
+
+use alloc::vec::Vec;
+
+use crate::membership::change::{ChangeStep, MemberRole, MembershipChange};
+use crate::raft::Raft;
+use crate::role::Role;
+use crate::types::Index;
+
+/// The current round of a learner.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub(crate) struct CatchUp {
+    /// The entry that ends the round.
+    target: Index,
+    pub(crate) began_at: u64,
+    /// Whether the last round was short enough.
+    caught_up: bool,
+}
+
+impl CatchUp {
+    /// Starts the first round, for a leader whose log ends at `last`.
+    pub(crate) const fn begin(last: Index, now: u64) -> Self {
+        Self {
+            target: last,
+            began_at: now,
+            caught_up: false,
+        }
+    }
+
+    /// The learner's log matches up to `match_index`. The leader's log ends at `last`.
+    fn note(&mut self, match_index: Index, last: Index, now: u64, timeout: u64) {
+        let ticks = now - self.began_at;
+        if match_index >= self.target {
+            *self = Self {
+                target: last,
+                began_at: now,
+                caught_up: ticks < timeout,
+            };
+        } else if ticks >= timeout {
+            // The learner was fast enough in the last round, but has fallen behind since.
+            self.caught_up = false;
+        }
+    }
+}
+
+impl Raft {
+    /// Promotes the learners that have caught up, all in one change, which saves a joint membership
+    /// for each.
+    pub(crate) fn promote_learners(&mut self) {
+        if matches!(&self.role, Role::Leader(leadership) if !leadership.catching_up.is_empty()) {
+            self.note_catching_up();
+        }
+    }
+
+    // Not inlined: this is rare, and its caller runs all the time.
+    #[inline(never)]
+    fn note_catching_up(&mut self) {
+        let now = self.now;
+        let last = self.log.last().index;
+        let timeout = u64::from(self.config.election_timeout_ticks);
+        let Role::Leader(leadership) = &mut self.role else {
+            return;
+        };
+
+        let mut steps = Vec::new();
+        for (node, catch_up) in &mut leadership.catching_up {
+            // A learner that has not answered yet cannot have caught up.
+            let Some(peer) = leadership.peers.get(node).filter(|peer| peer.heard) else {
+                continue;
+            };
+
+            catch_up.note(peer.match_index, last, now, timeout);
+            let alive = now - peer.heard_at < timeout;
+            if catch_up.caught_up && alive {
+                steps.push(ChangeStep::Role(peer.member, MemberRole::Voter));
+            }
+        }
+
+        // A promotion is a membership change, with the same conditions.
+        let current_at = self.memberships.current_at();
+        if steps.is_empty() || self.check_may_change(current_at).is_err() {
+            return;
+        }
+
+        // A learner may lack the newest membership. The next flush tries again.
+        if let Ok(next) = self.next_membership(MembershipChange { steps }) {
+            self.append_membership(next);
+        }
+    }
+}

@@ -1,0 +1,110 @@
+//! Tells nodes that they were removed from the cluster.
+//!
+//! The leader stops replicating to a member as soon as its removal is appended. Otherwise, a
+//! removed node could read everything that is written later, if it never acknowledged its removal.
+//! So the node hears no leader any more, and asks for votes.
+//!
+//! Every member that is asked for a vote answers with the committed membership that no longer
+//! contains the candidate. What is committed stays committed, so this is true in every term. The
+//! candidate then stops campaigning until a leader contacts it again.
+//!
+//! A wrong answer must not keep a cluster without a leader. So the candidate believes it only when
+//! it cannot win an election without the voters that say so:
+//!
+//! - It was really removed: its log lacks a committed entry, so a majority will never elect it
+//!   (paper §5.4.1). The voters of that majority tell it why.
+//! - A single voter is wrong, or is an impostor: the node still campaigns. If the cluster is so
+//!   small that this voter is needed, the node could not lead without it anyway.
+//! - A removed member lies: the node counts it as a voter only if its log lacks that removal, and
+//!   then it cannot win either.
+//!
+//! In all cases, the node still votes for others, and the next leader corrects it.
+
+use crate::effect::{Effect, Event};
+use crate::membership::quorum::{self, Tally};
+use crate::message::{Message, RequestId};
+use crate::raft::Raft;
+use crate::role::Role;
+use crate::types::{Index, LogId, MemberId, NodeId};
+
+impl Raft {
+    /// Answers a candidate that a committed membership no longer contains.
+    pub(crate) fn tell_if_removed(&mut self, from: MemberId, id: RequestId) {
+        if let Some(at) = self.memberships.left_out_at(from, self.commit) {
+            self.send(from, Message::NotAMember { id, at }, None);
+        }
+    }
+
+    /// Another member answers that the committed membership at `at` does not contain this node.
+    pub(crate) fn on_not_a_member(&mut self, from: MemberId, at: LogId) {
+        // A node with a leader has asked nobody, and the log shows what is committed in it.
+        let is_news = self.leader.is_none() && at.index > self.commit && self.may_be_member();
+        if !is_news || !self.membership().is_voter(from) {
+            return;
+        }
+
+        self.removal_reports.insert(from.node, at);
+        // Too few voters may have said so, or the log may show that the node was added again.
+        if !self.may_be_member() {
+            self.outbox.push(Effect::Event(Event::Removed { at }));
+        }
+
+        // A removed node must not disturb the cluster with elections (thesis §4.2.3). That also
+        // holds if it was added again as a learner.
+        if !self.may_campaign() && !matches!(self.role, Role::Follower) {
+            self.become_follower(self.term, None);
+        }
+    }
+
+    /// Asks the voters whether this node is still a member. It uses a pre-vote request, which
+    /// changes nothing for them, and ignores their votes.
+    pub(crate) fn ask_whether_removed(&mut self) {
+        // No campaign uses this number, so granted pre-votes are ignored.
+        let number = self.next_number();
+        self.ask_voters(&Message::PreVoteRequest {
+            id: self.request_id(number),
+            last: self.log.last(),
+        });
+    }
+
+    /// Whether this node has lost no entries, and votes in a membership that may be in force.
+    pub(crate) fn may_campaign(&self) -> bool {
+        // Its own vote would count for a log that lacks entries which it may have helped to commit.
+        if self.claim.is_some() {
+            return false;
+        }
+        let commit = self.known_commit();
+        commit.is_some_and(|commit| self.memberships.may_campaign(self.me(), commit))
+    }
+
+    /// Whether a node with this id belongs to a membership that may be in force, as far as this
+    /// node knows.
+    #[must_use]
+    pub fn may_know_as_member(&self, node: NodeId) -> bool {
+        // Fast path: the newest membership usually has the sender of a message.
+        self.membership().member(node).is_some()
+            || self.memberships.may_have_node(node, self.commit)
+    }
+
+    /// Whether this node belongs to a membership that may be in force.
+    pub(crate) fn may_be_member(&self) -> bool {
+        let commit = self.known_commit();
+        commit.is_some_and(|commit| self.memberships.may_hold(self.me(), commit))
+    }
+
+    /// The highest index of this log that is known to be committed. None if the log lacks the
+    /// committed entry that removed this node.
+    fn known_commit(&self) -> Option<Index> {
+        let reports = &self.removal_reports;
+        let Some(newest) = reports.values().max() else {
+            return Some(self.commit);
+        };
+
+        let refuses = |node| reports.contains_key(&node).then_some(false);
+        match quorum::tally(self.membership(), refuses) {
+            // The voters have named a committed entry, so everything before it is committed too.
+            Tally::Lost => self.log.contains(*newest).then_some(newest.index),
+            Tally::Won | Tally::Open => Some(self.commit),
+        }
+    }
+}

@@ -1,0 +1,347 @@
+//! Disk writes that are not complete yet, and therefore what is durable.
+//!
+//! Changes of the term, the vote and the log go into the *open* write, which the driver receives
+//! when it takes the effects. An entry is durable only when no pending write touches its index. So
+//! the completion of an old write never counts for an index that was truncated and written again.
+
+use alloc::collections::VecDeque;
+
+use crate::snapshot::Snapshot;
+use crate::types::{Index, JobId, MemberId, Term};
+use crate::util::queue::Dequeue;
+
+/// A write that the driver has received, and not completed yet.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub(crate) struct Pending {
+    pub(crate) id: JobId,
+    /// The lowest index that it writes or truncates.
+    from: Option<Index>,
+    pub(crate) issued_at: u64,
+}
+
+/// A snapshot to be recorded in the log.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub(crate) struct SnapshotRecord {
+    pub(crate) snapshot: Snapshot,
+    /// Whether it replaces the whole log. Otherwise all entries stay.
+    pub(crate) replaces_log: bool,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub(crate) struct PendingWrites {
+    pub(crate) pending: VecDeque<Pending>,
+    /// The lowest index of all writes, including the open one. It is cached, because every input
+    /// needs it.
+    lowest: Option<Index>,
+    /// The term and the vote on disk.
+    pub(crate) durable_state: (Term, Option<MemberId>),
+    /// The terms and votes in pending writes, oldest first.
+    pub(crate) pending_states: VecDeque<(JobId, (Term, Option<MemberId>))>,
+    /// The newest write that was handed out.
+    pub(crate) issued: JobId,
+    open_state: bool,
+    /// Whether the commit index is worth a write by itself. No message waits for that.
+    open_commit: bool,
+    open_from: Option<Index>,
+    open_snapshot: Option<SnapshotRecord>,
+    /// When a write was last completed.
+    pub(crate) completed_at: u64,
+    /// The last index of the log on disk when all pending writes are complete.
+    issued_last: Index,
+}
+
+/// The content of a write that is about to be handed out.
+pub(crate) struct SealedWrite {
+    pub(crate) id: JobId,
+    /// Whether it contains the term and the vote.
+    pub(crate) state: bool,
+    pub(crate) snapshot: Option<Snapshot>,
+    pub(crate) replaces_log: bool,
+    pub(crate) truncate_from: Option<Index>,
+    /// Its first entry.
+    pub(crate) from: Option<Index>,
+}
+
+impl PendingWrites {
+    /// No writes, for a durable log that ends at `last`. `state` is the durable term and vote.
+    pub(crate) fn new(last: Index, state: (Term, Option<MemberId>)) -> Self {
+        Self {
+            pending: VecDeque::new(),
+            lowest: None,
+            durable_state: state,
+            pending_states: VecDeque::new(),
+            issued: JobId::ZERO,
+            open_state: false,
+            open_commit: false,
+            open_from: None,
+            open_snapshot: None,
+            completed_at: 0,
+            issued_last: last,
+        }
+    }
+
+    /// The term or the vote has changed.
+    pub(crate) fn state_changed(&mut self) {
+        self.open_state = true;
+    }
+
+    /// Opens a write for the commit index.
+    pub(crate) fn record_commit(&mut self) {
+        self.open_commit = true;
+    }
+
+    /// The log was extended or truncated from `index` on.
+    pub(crate) fn log_changed(&mut self, index: Index) {
+        self.open_from = Some(self.open_from.map_or(index, |from| from.min(index)));
+        self.lowest = Some(self.lowest.map_or(index, |from| from.min(index)));
+    }
+
+    /// Adds the record of a snapshot. It replaces an earlier record in the open write, because a
+    /// newer snapshot covers the older one.
+    pub(crate) fn record_snapshot(&mut self, record: SnapshotRecord) {
+        self.open_snapshot = Some(record);
+    }
+
+    fn open_id(&self) -> JobId {
+        self.issued.next()
+    }
+
+    /// Whether there is anything to write.
+    #[inline]
+    pub(crate) fn has_open_write(&self) -> bool {
+        self.open_state
+            || self.open_commit
+            || self.open_from.is_some()
+            || self.open_snapshot.is_some()
+    }
+
+    /// Closes the open write, if it has any content. The log ends at `last` now, and `state` is the
+    /// current term and vote.
+    #[inline]
+    pub(crate) fn seal(
+        &mut self,
+        last: Index,
+        state: (Term, Option<MemberId>),
+        now: u64,
+    ) -> Option<SealedWrite> {
+        if !self.has_open_write() {
+            return None;
+        }
+
+        let (snapshot, log_start) = match self.open_snapshot.take() {
+            Some(record) => {
+                let last = record.snapshot.last.index;
+                let log_start = record.replaces_log.then_some(last.next());
+                (Some(record.snapshot), log_start)
+            }
+            None => (None, None),
+        };
+
+        let has_state = core::mem::take(&mut self.open_state);
+        let from = self.open_from.take();
+        self.open_commit = false;
+
+        self.issued = self.issued.next();
+        if has_state {
+            self.pending_states.push_back((self.issued, state));
+        }
+        self.pending.push_back(Pending {
+            id: self.issued,
+            from,
+            issued_at: now,
+        });
+
+        // A snapshot that replaces the log also removes the entries after it. The log on disk may
+        // contain the snapshot's last entry, and would keep them otherwise.
+        let truncate_from = log_start.or(from.filter(|&from| from <= self.issued_last));
+
+        // Writes without entries leave the log on disk as it is.
+        if from.is_some() {
+            self.issued_last = last;
+        }
+
+        Some(SealedWrite {
+            id: self.issued,
+            state: has_state,
+            snapshot,
+            replaces_log: log_start.is_some(),
+            truncate_from,
+            // Entries that the snapshot covers are not written.
+            from: match log_start {
+                Some(start) => from.map(|from| from.max(start)),
+                None => from,
+            },
+        })
+    }
+
+    /// The driver has completed all writes up to `id`. Returns false if `id` is not pending.
+    #[inline]
+    pub(crate) fn complete(&mut self, id: JobId, now: u64) -> bool {
+        // The write was completed before, or never handed out.
+        if self.pending.front().is_none_or(|oldest| id < oldest.id) || id > self.issued {
+            return false;
+        }
+
+        // Any progress shows that the disk works.
+        self.completed_at = now;
+        while self.pending.front().is_some_and(|oldest| oldest.id <= id) {
+            self.pending.pop_front();
+        }
+
+        self.lowest = self.open_from;
+        for from in self.pending.iter().filter_map(|write| write.from) {
+            self.lowest = Some(self.lowest.map_or(from, |lowest| lowest.min(from)));
+        }
+
+        // The newest of the completed writes decides.
+        while let Some((_, state)) = self.pending_states.dequeue_if(|(job, _)| *job <= id) {
+            self.durable_state = state;
+        }
+        true
+    }
+
+    /// The write that makes the current term and vote durable. None if they are.
+    pub(crate) fn state_job(&self) -> Option<JobId> {
+        if self.open_state {
+            return Some(self.open_id());
+        }
+        self.pending_states.back().map(|&(job, ..)| job)
+    }
+
+    /// The write that makes the entries up to `index` durable. None if they are.
+    pub(crate) fn job_reaching(&self, index: Index) -> Option<JobId> {
+        // The newest write decides: an earlier one may have written entries that were replaced
+        // since.
+        if self.open_from.is_some_and(|from| from <= index) {
+            return Some(self.open_id());
+        }
+
+        self.pending
+            .iter()
+            .rev()
+            .find(|write| write.from.is_some_and(|from| from <= index))
+            .map(|write| write.id)
+    }
+
+    /// The last durable index of a log that ends at `last`.
+    pub(crate) fn durable_index(&self, last: Index) -> Index {
+        self.lowest.map_or(last, |from| from.previous().min(last))
+    }
+
+    /// Since when a write has been pending, and the disk has completed nothing. A slow disk that
+    /// still makes progress does not count as stalled.
+    pub(crate) fn waiting_since(&self) -> Option<u64> {
+        let oldest = self.pending.front()?;
+        Some(oldest.issued_at.max(self.completed_at))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use proptest::prelude::*;
+
+    const STATE: (Term, Option<MemberId>) = (Term(1), None);
+
+    /// The completion of an old write does not count for an index that was written again. F-P18.
+    #[test]
+    fn rewritten_index_waits_for_the_newer_job() {
+        let mut pending_writes = PendingWrites::new(Index(11), STATE);
+        pending_writes.log_changed(Index(12));
+        assert_eq!(
+            pending_writes
+                .seal(Index(12), STATE, 0)
+                .unwrap()
+                .truncate_from,
+            None
+        );
+        pending_writes.log_changed(Index(12));
+        assert_eq!(
+            pending_writes
+                .seal(Index(12), STATE, 0)
+                .unwrap()
+                .truncate_from,
+            Some(Index(12))
+        );
+        assert_eq!(pending_writes.durable_index(Index(12)), Index(11));
+        assert!(pending_writes.complete(JobId(1), 0));
+        assert_eq!(
+            pending_writes.durable_index(Index(12)),
+            Index(11),
+            "write 2 wrote 12 again"
+        );
+        assert_eq!(pending_writes.job_reaching(Index(12)), Some(JobId(2)));
+        assert!(pending_writes.complete(JobId(2), 0));
+        assert_eq!(pending_writes.durable_index(Index(12)), Index(12));
+        assert!(!pending_writes.complete(JobId(2), 0), "completed before");
+        assert!(!pending_writes.complete(JobId(3), 0), "never handed out");
+    }
+
+    /// An index is not durable while any write that truncates it is pending. F-P10.
+    #[test]
+    fn a_newer_job_that_reaches_lower_counts_too() {
+        let mut pending_writes = PendingWrites::new(Index(11), STATE);
+        pending_writes.log_changed(Index(12));
+        pending_writes.seal(Index(12), STATE, 0).unwrap();
+        pending_writes.log_changed(Index(10));
+        assert_eq!(
+            pending_writes.durable_index(Index(10)),
+            Index(9),
+            "the open write truncates from 10"
+        );
+        pending_writes.seal(Index(10), STATE, 0).unwrap();
+        assert_eq!(
+            pending_writes.durable_index(Index(10)),
+            Index(9),
+            "write 2 truncates from 10"
+        );
+        assert_eq!(pending_writes.job_reaching(Index(10)), Some(JobId(2)));
+        assert_eq!(pending_writes.job_reaching(Index(9)), None);
+    }
+
+    /// If the log was truncated and extended within one write, the write truncates the disk too.
+    #[test]
+    fn truncated_in_the_open_write() {
+        let mut pending_writes = PendingWrites::new(Index(5), STATE);
+        pending_writes.log_changed(Index(6));
+        pending_writes.log_changed(Index(4));
+        pending_writes.log_changed(Index(4));
+        let sealed = pending_writes.seal(Index(7), STATE, 0).unwrap();
+        assert_eq!(
+            (sealed.truncate_from, sealed.from),
+            (Some(Index(4)), Some(Index(4)))
+        );
+        assert!(pending_writes.seal(Index(7), STATE, 0).is_none());
+    }
+
+    /// Entries that were not handed out yet are not durable.
+    #[test]
+    fn what_is_not_handed_out_is_not_durable() {
+        let mut pending_writes = PendingWrites::new(Index(11), STATE);
+        pending_writes.log_changed(Index(12));
+        pending_writes.seal(Index(12), STATE, 0).unwrap();
+        pending_writes.log_changed(Index(13));
+        assert!(pending_writes.complete(JobId(1), 0));
+        assert_eq!(pending_writes.durable_index(Index(13)), Index(12));
+    }
+
+    proptest! {
+        /// Compares the cached index with a search through all writes.
+        #[test]
+        fn as_found_in_the_jobs(steps in prop::collection::vec((0u8..4, 1u64..12), 0..40)) {
+            let mut pending_writes = PendingWrites::new(Index(11), STATE);
+            for (what, number) in steps {
+                match what {
+                    0 => pending_writes.log_changed(Index(number)),
+                    1 => pending_writes.state_changed(),
+                    2 => drop(pending_writes.seal(Index(11), STATE, 0)),
+                    _ => drop(pending_writes.complete(JobId(number), 0)),
+                }
+                let jobs = || pending_writes.pending.iter();
+                let written = jobs().filter_map(|job| job.from).chain(pending_writes.open_from);
+                let durable = written.min().map_or(Index(11), Index::previous);
+                prop_assert_eq!(pending_writes.durable_index(Index(11)), durable);
+            }
+        }
+    }
+}

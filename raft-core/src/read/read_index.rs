@@ -1,0 +1,279 @@
+//! Linearizable reads without log entries: ReadIndex (thesis §6.4).
+//!
+//! A read is answered when two conditions hold. A majority has answered a heartbeat that was sent
+//! after the read arrived, and the state machine has applied everything that was committed then.
+//! Reads that arrive during a round share the next one. That starts when the round ends, or else with
+//! the next tick. So on a fast network rounds are large, and on a slow one they overlap.
+//!
+//! Every read ends. It fails if no round confirms it in time, for example because the leader cannot
+//! commit its no-op. It also fails if the state machine makes no progress.
+
+use alloc::collections::VecDeque;
+use alloc::vec::Vec;
+
+use crate::effect::{Effect, ReadId};
+use crate::membership::quorum;
+use crate::message::{Message, RequestId};
+use crate::raft::Raft;
+use crate::role::{Leadership, Role};
+use crate::types::{Index, MemberId, NodeId};
+use crate::util::queue::Dequeue;
+
+/// Where a read comes from.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub(crate) enum ReadOrigin {
+    /// This node's driver, with the number of the read.
+    Local(u64),
+    /// Another member, which only needs the index to read at.
+    Remote(MemberId, RequestId),
+}
+
+impl ReadOrigin {
+    fn local(self) -> Option<u64> {
+        match self {
+            Self::Local(number) => Some(number),
+            Self::Remote(..) => None,
+        }
+    }
+}
+
+/// The reads of a leader.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+pub(crate) struct Reads {
+    /// Reads that wait for the next round, each with the time when it fails.
+    pub(crate) waiting: Vec<(u64, ReadOrigin)>,
+    /// The rounds in progress, the oldest first. At most one has started in each tick.
+    pub(crate) rounds: VecDeque<Round>,
+    /// Reads that wait until their index is applied, in ascending order.
+    pub(crate) confirmed: VecDeque<(Index, Vec<u64>)>,
+    count: usize,
+    pub(crate) moved: Moved,
+}
+
+/// The applied index when it was last seen to change, and the time of that.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+pub(crate) struct Moved {
+    pub(crate) applied: Index,
+    pub(crate) at: u64,
+}
+
+/// A heartbeat round that confirms the leadership for some reads.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub(crate) struct Round {
+    /// The request number of its heartbeats.
+    pub(crate) number: u64,
+    /// The commit index when the round started.
+    index: Index,
+    pub(crate) reads: Vec<(u64, ReadOrigin)>,
+    /// When its reads fail.
+    pub(crate) until: u64,
+}
+
+impl Reads {
+    pub(crate) fn new(now: u64) -> Self {
+        Self {
+            moved: Moved {
+                applied: Index::ZERO,
+                at: now,
+            },
+            ..Self::default()
+        }
+    }
+
+    /// The number of open reads.
+    pub(crate) fn count(&self) -> usize {
+        self.count
+    }
+
+    /// Whether nothing has to be confirmed or answered. Reads may still wait for their round to
+    /// start.
+    pub(crate) fn is_idle(&self) -> bool {
+        self.rounds.is_empty() && self.confirmed.is_empty()
+    }
+
+    /// Adds a read, which fails if no round has started for it by `until`.
+    pub(crate) fn push(&mut self, read: ReadOrigin, until: u64) {
+        self.waiting.push((until, read));
+        self.count += 1;
+    }
+
+    /// Whether a new round should start, whose reads would fail at `until`. That is later than for
+    /// the newest round if a tick has passed.
+    pub(crate) fn wants_round(&self, until: u64) -> bool {
+        !self.waiting.is_empty() && self.rounds.back().is_none_or(|newest| newest.until < until)
+    }
+
+    /// Starts round `number` for all waiting reads. They fail if it is not confirmed by `until`.
+    pub(crate) fn begin(&mut self, number: u64, commit: Index, until: u64) {
+        assert!(self.wants_round(until), "no read round is due");
+        self.rounds.push_back(Round {
+            number,
+            index: commit,
+            reads: core::mem::take(&mut self.waiting),
+            until,
+        });
+    }
+
+    /// Ends the oldest round if a majority has answered round `number`, which may be a later one.
+    /// Returns its index and the remote reads, which are complete now.
+    pub(crate) fn confirm(&mut self, number: u64) -> Option<(Index, Vec<(MemberId, RequestId)>)> {
+        let round = self.rounds.dequeue_if(|round| round.number <= number)?;
+
+        let mut local = Vec::new();
+        let mut remote = Vec::new();
+        for (_, origin) in round.reads {
+            match origin {
+                ReadOrigin::Local(number) => local.push(number),
+                ReadOrigin::Remote(member, id) => remote.push((member, id)),
+            }
+        }
+
+        // A remote read is over when its member knows the index.
+        self.count -= remote.len();
+        // Local reads still have to wait until this node's state machine has caught up.
+        if !local.is_empty() {
+            self.confirmed.push_back((round.index, local));
+        }
+
+        Some((round.index, remote))
+    }
+
+    /// Removes the next reads whose index has been applied.
+    pub(crate) fn take_ready(&mut self, applied: Index) -> Option<Vec<u64>> {
+        let (_, reads) = self.confirmed.dequeue_if(|(index, _)| *index <= applied)?;
+        self.count -= reads.len();
+        Some(reads)
+    }
+
+    /// Removes the reads that were not confirmed in time. Also removes the confirmed ones if the
+    /// state machine has applied nothing for `timeout_ticks`. Returns the local reads among them.
+    pub(crate) fn take_late(&mut self, now: u64, applied: Index, timeout_ticks: u64) -> Vec<u64> {
+        // Reads wait in the order of their arrival, so the late ones come first.
+        let late = self.waiting.partition_point(|(until, _)| *until <= now);
+        let late_rounds = self.rounds.partition_point(|round| round.until <= now);
+        let rounds = self.rounds.drain(..late_rounds);
+        let unconfirmed: Vec<ReadOrigin> = rounds
+            .flat_map(|round| round.reads)
+            .chain(self.waiting.drain(..late))
+            .map(|(_, origin)| origin)
+            .collect();
+        self.count -= unconfirmed.len();
+
+        // Remote reads need no answer. Their members use timeouts of their own.
+        let mut reads: Vec<u64> = unconfirmed
+            .into_iter()
+            .filter_map(ReadOrigin::local)
+            .collect();
+
+        // A slow state machine is no reason to fail reads, as long as it makes progress.
+        if self.confirmed.is_empty() || applied > self.moved.applied {
+            self.moved = Moved { applied, at: now };
+        } else if now - self.moved.at >= timeout_ticks {
+            let confirmed = self.confirmed.drain(..).flat_map(|(_, reads)| reads);
+            let confirmed: Vec<u64> = confirmed.collect();
+            self.count -= confirmed.len();
+            reads.extend(confirmed);
+        }
+
+        reads
+    }
+
+    /// All local reads. Members with remote reads notice the change of leader by themselves.
+    pub(crate) fn into_unanswered(self) -> Vec<u64> {
+        let confirmed = self.confirmed.into_iter().flat_map(|(_, reads)| reads);
+        let in_rounds = self.rounds.into_iter().flat_map(|round| round.reads);
+        let unconfirmed = in_rounds.chain(self.waiting);
+        let unconfirmed = unconfirmed.filter_map(|(_, origin)| origin.local());
+        confirmed.chain(unconfirmed).collect()
+    }
+}
+
+impl Raft {
+    /// Whether the next heartbeat should start a read round.
+    pub(crate) fn wants_read_round(&self) -> bool {
+        let Role::Leader(leadership) = &self.role else {
+            return false;
+        };
+
+        leadership.reads.wants_round(self.read_deadline()) && self.knows_commit(leadership)
+    }
+
+    /// When a read fails that begins to wait for something now.
+    pub(crate) fn read_deadline(&self) -> u64 {
+        self.now + u64::from(self.config.election_timeout_ticks)
+    }
+
+    /// Whether reads wait for a round or a request that the next tick may start.
+    pub(crate) fn has_reads_for_next_tick(&self) -> bool {
+        match &self.role {
+            Role::Leader(leadership) => !leadership.reads.waiting.is_empty(),
+            _ => !self.forwarded.waiting.is_empty(),
+        }
+    }
+
+    /// A new leader has all committed entries, but does not know which ones are committed. It knows
+    /// when it has committed an entry of its own term (thesis §6.4).
+    pub(crate) fn knows_commit(&self, leadership: &Leadership) -> bool {
+        self.commit >= leadership.term_start
+    }
+
+    /// Fails the reads that would otherwise wait forever. A majority that answers heartbeats may
+    /// still be unable to commit, and this node's state machine may hang.
+    pub(crate) fn fail_late_reads(&mut self) {
+        let now = self.now;
+        let applied = self.apply.applied;
+        let timeout_ticks = u64::from(self.config.election_timeout_ticks);
+        let Some(leadership) = self.leadership() else {
+            return;
+        };
+
+        let late = leadership.reads.take_late(now, applied, timeout_ticks);
+        self.fail_reads(late);
+    }
+
+    /// Ends the rounds that a majority has answered, and answers the reads whose index is applied.
+    pub(crate) fn answer_reads(&mut self) {
+        let me = self.me().node;
+        let Role::Leader(leadership) = &self.role else {
+            return;
+        };
+        // Fast path: most calls find no reads.
+        if leadership.reads.is_idle() {
+            return;
+        }
+
+        // The leader needs no heartbeat to know that it follows itself.
+        let round = |node: NodeId| match leadership.peers.get(&node) {
+            Some(peer) => peer.round,
+            None if node == me => u64::MAX,
+            None => 0,
+        };
+        // Each voter's answer shows that it had not elected another leader when it received the
+        // heartbeat.
+        let confirmed = quorum::reached(self.membership(), round);
+
+        let boot = self.identity.boot;
+        let applied = self.apply.applied;
+        let Role::Leader(leadership) = &mut self.role else {
+            return;
+        };
+        let mut remote = Vec::new();
+        while let Some((index, requests)) = leadership.reads.confirm(confirmed) {
+            remote.extend(requests.into_iter().map(|(peer, id)| (peer, id, index)));
+        }
+
+        // Leadership alone is not enough. The state must also contain everything that was committed
+        // when the read arrived.
+        while let Some(reads) = leadership.reads.take_ready(applied) {
+            for number in reads {
+                self.outbox.push(Effect::ReadReady(ReadId { boot, number }));
+            }
+        }
+
+        // The other members wait for their own state machines to reach the index.
+        for (peer, id, index) in remote {
+            let index = Some(index);
+            self.send(peer, Message::ReadResponse { id, index }, None);
+        }
+    }
+}

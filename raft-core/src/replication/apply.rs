@@ -1,0 +1,204 @@
+//! Hands committed entries to the state machine: in order, and each once.
+
+use alloc::collections::{BTreeMap, VecDeque};
+use alloc::vec::Vec;
+
+use crate::config::StateMachineKind;
+use crate::effect::{ApplyJob, Effect, FetchId, FetchJob};
+use crate::log::entries::Entries;
+use crate::log::entry::Entry;
+use crate::raft::Raft;
+use crate::types::{Index, NodeId};
+use crate::util::queue::Dequeue;
+
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub(crate) struct ApplyState {
+    /// The last entry that was handed to the driver.
+    pub(crate) handed: Index,
+    /// The last entry that the driver has applied.
+    pub(crate) applied: Index,
+    /// The last index and the size of each job between the two.
+    pending: VecDeque<(Index, usize)>,
+    pending_bytes: usize,
+    /// Entries that the driver is reading from the log, each with their purpose and first index.
+    pub(crate) fetches: BTreeMap<FetchId, (Purpose, Index)>,
+    /// Whether one of the fetches is for the state machine.
+    fetching: bool,
+    /// When the next such fetch is allowed.
+    pub(crate) fetch_not_before: u64,
+}
+
+/// Why entries are fetched from the log.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub(crate) enum Purpose {
+    /// To apply them on this node.
+    Apply,
+    /// To send them to this peer.
+    Peer(NodeId),
+}
+
+impl ApplyState {
+    pub(crate) fn new(applied: Index) -> Self {
+        Self {
+            handed: applied,
+            applied,
+            pending: VecDeque::new(),
+            pending_bytes: 0,
+            fetches: BTreeMap::new(),
+            fetching: false,
+            fetch_not_before: 0,
+        }
+    }
+
+    /// The driver has applied everything up to `index`. Returns false if that is impossible.
+    pub(crate) fn complete(&mut self, index: Index) -> bool {
+        let last = self.pending.back().map_or(self.applied, |&(last, _)| last);
+        // A driver that reports the wrong index could skip entries or apply them twice.
+        if index < self.applied || index > last {
+            return false;
+        }
+
+        self.applied = index;
+        while let Some((_, bytes)) = self.pending.dequeue_if(|(last, _)| *last <= index) {
+            self.pending_bytes -= bytes;
+        }
+        true
+    }
+
+    /// A snapshot that ends at `index` has replaced the state machine. Pending jobs do not matter
+    /// any more.
+    pub(crate) fn replaced(&mut self, index: Index) {
+        self.applied = index;
+        self.pending.clear();
+        self.pending_bytes = 0;
+    }
+
+    fn note_handed_out(&mut self, last: Index, bytes: usize) {
+        self.handed = last;
+        self.pending.push_back((last, bytes));
+        self.pending_bytes += bytes;
+    }
+}
+
+impl Raft {
+    /// Hands out the committed entries that may be applied now.
+    pub(crate) fn flush_apply(&mut self) {
+        // A snapshot that is being installed covers these entries, or comes before them.
+        if self.apply.handed >= self.commit || self.snapshots.replaces_state() {
+            return;
+        }
+
+        let to = self.applicable_index();
+        // The limit keeps a slow state machine from collecting all entries in memory.
+        while self.apply.handed < to
+            && self.apply.pending_bytes < self.config.apply_bytes_max
+            && !self.apply.fetching
+        {
+            let from = self.apply.handed.next();
+            if let Some((entries, bytes)) = self.log.slice(from, to, self.config.batch_bytes_max) {
+                self.hand_out(entries, bytes);
+            } else if self.now >= self.apply.fetch_not_before {
+                // The entries are not in memory any more, for example after a restart. Those that
+                // are not durable yet still are.
+                self.apply.fetching = true;
+                self.fetch(Purpose::Apply, from, to.min(self.durable_index()));
+            } else {
+                return;
+            }
+        }
+    }
+
+    /// The last entry that may be applied. A majority can commit an entry before this node's disk
+    /// has it (thesis §10.2.1).
+    fn applicable_index(&self) -> Index {
+        match self.config.state_machine {
+            StateMachineKind::InMemory => self.commit,
+            // A crash must not leave the state machine ahead of the log.
+            StateMachineKind::OnDisk => self.commit.min(self.durable_index()),
+        }
+    }
+
+    /// Hands out these entries, or only those up to a snapshot point.
+    fn hand_out(&mut self, entries: Entries, bytes: usize) {
+        let point = self.snapshot_point(&entries, bytes);
+        let (entries, bytes) = match point {
+            Some((count, bytes)) => (entries.take(count), bytes),
+            None => (entries, bytes),
+        };
+
+        let Some(last) = entries.last() else { return };
+        self.apply.note_handed_out(last.id.index, bytes);
+        // The next snapshot depends on how much was applied since the last one.
+        if let Some(policy) = &self.config.snapshots {
+            self.snapshots.note_applying(last.id.index, bytes, policy);
+        }
+
+        self.outbox.push(Effect::Apply(ApplyJob { entries }));
+        if point.is_some() {
+            self.take_snapshot();
+        }
+    }
+
+    /// Asks the driver to read entries from the log.
+    pub(crate) fn fetch(&mut self, purpose: Purpose, from: Index, to: Index) {
+        let id = FetchId(self.next_number());
+        self.apply.fetches.insert(id, (purpose, from));
+        self.outbox.push(Effect::FetchLog(FetchJob {
+            id,
+            from,
+            to,
+            bytes_max: self.config.batch_bytes_max,
+        }));
+    }
+
+    pub(crate) fn on_fetched(&mut self, id: FetchId, entries: Vec<Entry>) {
+        // The driver has already answered this job.
+        let Some((purpose, from)) = self.apply.fetches.remove(&id) else {
+            return;
+        };
+
+        // The log may have been truncated and extended since. Only entries that it still contains
+        // are used.
+        let valid: Vec<Entry> = (from.0..)
+            .zip(entries)
+            .take_while(|(index, entry)| entry.id.index.0 == *index && self.log.contains(entry.id))
+            .map(|(_, entry)| entry)
+            .collect();
+
+        // After an empty answer, the next fetch waits. Otherwise a driver that cannot read would be
+        // asked in an endless loop.
+        let retry_at = if valid.is_empty() {
+            self.now + u64::from(self.config.heartbeat_ticks)
+        } else {
+            self.now
+        };
+
+        match purpose {
+            Purpose::Apply => {
+                self.apply.fetching = false;
+                self.apply.fetch_not_before = retry_at;
+                if !self.snapshots.replaces_state() {
+                    self.hand_out_fetched(valid);
+                }
+            }
+            Purpose::Peer(node) => self.on_fetched_for_peer(node, from, valid, retry_at),
+        }
+    }
+
+    /// Hands out fetched entries, unless a snapshot has replaced the state machine in the meantime.
+    fn hand_out_fetched(&mut self, entries: Vec<Entry>) {
+        // Some of the fetched entries may not be committed yet.
+        let to = self.applicable_index();
+        let next = self.apply.handed.next();
+        let entries: Vec<Entry> = entries
+            .into_iter()
+            .filter(|entry| entry.id.index >= next && entry.id.index <= to)
+            .collect();
+
+        // A gap would make the state machine skip entries.
+        if entries.first().is_some_and(|first| first.id.index == next) {
+            let bytes = entries.iter().map(Entry::len_bytes).sum();
+            self.hand_out(entries.into(), bytes);
+        }
+    }
+}

@@ -1,0 +1,159 @@
+//! Turns all inputs since the last call into as few effects as possible: one disk write, one append
+//! per peer, and one read round.
+
+use crate::effect::{Effect, PersistJob};
+use crate::log::entries::Entries;
+use crate::raft::Raft;
+use crate::role::{Leadership, Role};
+
+/// The largest entries in memory for which [`Raft::is_flushed`] compares two states.
+const COMPARED_BYTES_MAX: usize = 1 << 14;
+
+impl Raft {
+    /// Whether [`Raft::flush`] may do anything. Usually it would not, and this check is much
+    /// cheaper.
+    #[inline]
+    pub(crate) fn may_flush(&self) -> bool {
+        let leads = match &self.role {
+            Role::Leader(leadership) => self.may_flush_leadership(leadership),
+            _ => false,
+        };
+
+        leads
+            || self.pending_writes.has_open_write()
+            || self.apply.handed < self.commit
+            || self.memberships.holds_older()
+            || self.log.cache_bytes() > self.config.log_cache_bytes_max
+            || !self.forwarded.is_idle()
+            || self.snapshots.may_flush()
+            || self.is_snapshot_due()
+    }
+
+    fn may_flush_leadership(&self, leadership: &Leadership) -> bool {
+        let last = self.log.last().index;
+        !leadership.reads.is_idle()
+            || !leadership.reads.waiting.is_empty()
+            || leadership.transfer.is_some()
+            || !leadership.catching_up.is_empty()
+            || !leadership.peers.values().all(|peer| peer.has_all(last))
+    }
+
+    /// Whether [`Raft::flush`] really does nothing. Builds with debug assertions compare this with
+    /// [`Raft::may_flush`].
+    pub(crate) fn is_flushed(&self) -> bool {
+        // This copies the whole state, and tests would spend half of their time here. So skip three
+        // of four calls, and states with many entries in memory. An error remains visible while
+        // time passes. The choice depends only on the state, so that a run can be repeated.
+        let number = self.now ^ self.log.last().index.0;
+        if !number.is_multiple_of(4) || self.log.cache_bytes() > COMPARED_BYTES_MAX {
+            return true;
+        }
+
+        let mut flushed = self.clone();
+        flushed.flush();
+        flushed == *self
+    }
+
+    /// Creates all effects that are possible now.
+    pub(crate) fn flush(&mut self) {
+        // The appends come before the leader's own disk write, so that all disks work at the same
+        // time (thesis §10.2.1).
+        if matches!(self.role, Role::Leader(_)) {
+            self.promote_learners();
+            self.flush_replication();
+            self.flush_transfer();
+        }
+
+        // Before applying: then the record of a snapshot is in a later write than its entries, and
+        // cannot become durable without them.
+        self.flush_writes();
+
+        // The snapshot comes before the entries that follow it.
+        self.flush_install_snapshot();
+        self.flush_apply();
+        // A snapshot needs the membership at the last entry that was handed out, but no older one.
+        if self.memberships.holds_older() {
+            self.memberships.forget_before(self.apply.handed);
+        }
+
+        // After applying, so that the snapshot contains as much as possible.
+        if self.is_snapshot_due() {
+            self.take_snapshot();
+        }
+
+        if !self.forwarded.is_idle() {
+            self.flush_forwarded_reads();
+        }
+
+        // Last, because all steps above may need entries from memory.
+        self.trim_log_cache();
+    }
+
+    /// Removes old entries from memory. The driver can read them from the log again.
+    fn trim_log_cache(&mut self) {
+        let bytes_max = self.config.log_cache_bytes_max;
+        if self.log.cache_bytes() <= bytes_max {
+            return;
+        }
+
+        let durable = self.durable_index();
+        self.log.trim(self.apply.handed.min(durable), bytes_max);
+
+        // Entries that were not applied yet may use the same space again. If the state machine is
+        // slower than that, it has to read from disk.
+        let hard_limit = bytes_max.saturating_mul(2);
+        if self.log.cache_bytes() > hard_limit {
+            self.log.trim(durable, hard_limit);
+        }
+    }
+
+    /// Combines all changes of the term, the vote and the log into one disk write.
+    fn flush_writes(&mut self) {
+        let last = self.log.last().index;
+        let state = (self.term, self.voted_for);
+        let Some(write) = self.pending_writes.seal(last, state, self.now) else {
+            return;
+        };
+
+        let entries = match write.from {
+            Some(from) if from <= last => {
+                let (entries, _) = self
+                    .log
+                    .slice(from, last, usize::MAX)
+                    .expect("entries stay in memory until they are durable");
+                entries
+            }
+            // The log was only truncated.
+            _ => Entries::NONE,
+        };
+        assert!(
+            write
+                .from
+                .is_none_or(|from| from.0 + entries.len() as u64 == last.0 + 1),
+            "a write has a gap"
+        );
+
+        // The commit index is only a hint for the next start. It is stored when there is something
+        // else to write.
+        let hard_state =
+            (write.state || self.commit > self.stored_commit).then(|| self.hard_state());
+        self.stored_commit = self.commit;
+
+        // The log may only be compacted when this record is durable.
+        if let Some(snapshot) = &write.snapshot {
+            self.snapshots.note_recording(write.id, snapshot.clone());
+        }
+
+        let job = PersistJob {
+            id: write.id,
+            hard_state,
+            snapshot: write.snapshot,
+            replaces_log: write.replaces_log,
+            truncate_from: write.truncate_from,
+            // The leader sends commands to a full disk only if the cluster needs them there.
+            use_reserve: self.full && !entries.is_empty(),
+            entries,
+        };
+        self.outbox.push(Effect::Persist(job));
+    }
+}

@@ -1,0 +1,418 @@
+//! Replication on the leader (paper §5.3): appends, heartbeats, and the responses to them.
+
+use alloc::vec::Vec;
+
+use crate::effect::{Effect, Event};
+use crate::extensions::health::disk_full::COMMAND_BYTES_MAX;
+use crate::extensions::health::slow_members::Delays;
+use crate::log::entries::Entries;
+use crate::log::entry::Entry;
+use crate::membership::quorum;
+use crate::message::{AppendResult, Message, RequestId};
+use crate::raft::Raft;
+use crate::replication::apply::Purpose;
+use crate::replication::progress::{Mode, Progress};
+use crate::role::Role;
+use crate::types::{Index, LogId, MemberId, NodeId};
+
+impl Raft {
+    pub(crate) fn on_leader_tick(&mut self) {
+        if self.step_down_if_stalled() || self.step_down_if_unable_to_replicate() {
+            return;
+        }
+
+        self.find_slow_members();
+        self.transfer_if_impaired();
+
+        // CheckQuorum: a leader that no majority answers may have been replaced already. It steps
+        // down, so that its clients look for the new leader (thesis §6.2).
+        if self.quorum_silent_ticks() >= u64::from(self.config.election_timeout_ticks) {
+            self.outbox
+                .push(Effect::Event(Event::QuorumLost { term: self.term }));
+            self.become_follower(self.term, None);
+            return;
+        }
+
+        let now = self.now;
+        let heartbeat_due = self
+            .leadership()
+            .is_some_and(|leadership| now >= leadership.heartbeat_at);
+        self.fail_late_reads();
+        self.on_transfer_tick();
+
+        // The steps above may have ended the leadership. Then `send_heartbeats` does nothing.
+        if heartbeat_due {
+            self.send_heartbeats();
+        }
+    }
+
+    /// How long ago a majority had last answered this leader.
+    fn quorum_silent_ticks(&self) -> u64 {
+        let Role::Leader(leadership) = &self.role else {
+            return 0;
+        };
+
+        // This node is not among its peers, and always hears itself.
+        let heard_at = |node: NodeId| {
+            let peer = leadership.peers.get(&node);
+            peer.map_or(self.now, |peer| peer.heard_at)
+        };
+        self.now - quorum::reached(self.membership(), heard_at)
+    }
+
+    /// Sends a heartbeat to all peers. If reads are waiting, the round also confirms the leadership
+    /// for them (thesis §6.4).
+    pub(crate) fn send_heartbeats(&mut self) {
+        let number = self.next_number();
+        let heartbeat_at = self.now + u64::from(self.config.heartbeat_ticks);
+        let sent_commit = self.commit_to_send();
+        // The read index must not be older than the reads that it confirms.
+        let commit = self.commit;
+        let starts_reads = self.wants_read_round();
+        let reads_until = self.read_deadline();
+        let Some(leadership) = self.leadership() else {
+            return;
+        };
+
+        // Read rounds count as heartbeats too, so the next regular one is postponed.
+        leadership.heartbeat_at = heartbeat_at;
+        for peer in leadership.peers.values_mut() {
+            peer.sent_commit = commit;
+        }
+
+        // The reads are confirmed when a majority has answered this round.
+        if starts_reads {
+            leadership.reads.begin(number, commit, reads_until);
+        }
+
+        // By position, because `send` needs the whole node and must not hold a reference to the
+        // peers.
+        for nth in 0.. {
+            let Some(peer) = self.peer_at(nth) else {
+                return;
+            };
+            let message = Message::HeartbeatRequest {
+                id: self.request_id(number),
+                commit: sent_commit,
+            };
+            self.send(peer, message, None);
+        }
+    }
+
+    pub(crate) fn on_heartbeat_response(
+        &mut self,
+        from: MemberId,
+        id: RequestId,
+        match_index: Index,
+        full: bool,
+        unusable: bool,
+        delays: Delays,
+    ) {
+        let now = self.now;
+        let base = self.log.base().index;
+        let last = self.log.last().index;
+        let newest = self.last_number;
+        let Role::Leader(leadership) = &mut self.role else {
+            return;
+        };
+        let Some(peer) = leadership.peers.get_mut(&from.node) else {
+            return;
+        };
+
+        peer.note_heard(now);
+        // Responses can arrive out of order. An older one must not take back a confirmation.
+        peer.round = peer.round.max(id.number);
+        peer.full = full;
+        peer.unusable = Some(unusable);
+        peer.delays = delays;
+
+        let advanced = peer.note_matched(match_index, last, newest);
+        // The response to the snapshot may be lost. This one shows that the snapshot has arrived.
+        if matches!(peer.mode, Mode::Snapshot { .. }) {
+            peer.note_agreement(match_index, base);
+        }
+        let is_overdue = peer.note_heartbeat_answered(id.number, match_index, now, &self.config);
+        let sent = peer.next_index.previous();
+
+        if is_overdue {
+            self.ask_about_appends(from, sent);
+        }
+        // The append response that acknowledged these entries may have been lost.
+        if advanced {
+            self.advance_commit();
+        }
+    }
+
+    /// Asks a peer whether it has received the entries up to `sent`, with an empty append. That
+    /// follows the others on their way, so the peer refuses it only if one is lost. Sending the
+    /// entries again would make a slow link slower.
+    fn ask_about_appends(&mut self, peer: MemberId, sent: Index) {
+        let Some(term) = self.log.term_at(sent) else {
+            // They are compacted, so the peer needs a snapshot in any case.
+            self.with_peer(peer.node, |peer| peer.become_probing(sent));
+            return;
+        };
+
+        let number = self.next_number();
+        let message = Message::AppendRequest {
+            id: self.request_id(number),
+            prev: LogId { index: sent, term },
+            entries: Entries::NONE,
+            commit: self.commit_to_send(),
+        };
+        self.send(peer, message, None);
+    }
+
+    pub(crate) fn on_append_response(
+        &mut self,
+        from: MemberId,
+        id: RequestId,
+        result: AppendResult,
+    ) {
+        let now = self.now;
+        let base = self.log.base().index;
+        let last = self.log.last().index;
+        let newest = self.last_number;
+        let Role::Leader(leadership) = &mut self.role else {
+            return;
+        };
+        let Some(peer) = leadership.peers.get_mut(&from.node) else {
+            return;
+        };
+
+        peer.note_heard(now);
+        match result {
+            AppendResult::Matched(index) | AppendResult::Full(index) => {
+                // An old response counts too: entries that match once in a term match until its
+                // end.
+                peer.note_agreement(index, base);
+                // A heartbeat may have overtaken the entries. Then its commit index came too early.
+                if index > peer.match_index && peer.round > id.number {
+                    peer.sent_commit = peer.sent_commit.min(peer.match_index);
+                }
+                let advanced = peer.note_matched(index, last, newest);
+                peer.note_full(matches!(result, AppendResult::Full(_)), id.number);
+                // Another copy of a committed entry decides nothing.
+                if advanced && index > self.commit {
+                    self.advance_commit();
+                }
+            }
+            // The logs differ at `prev`. Search for the last common entry from the follower's hint
+            // on (paper §5.3). Only the answer to an append in flight or to the current probe
+            // counts. Others are outdated.
+            AppendResult::Conflict { prev, hint, .. }
+                if prev > peer.match_index
+                    && (peer.is_under_way(id.number) || peer.is_asked(prev)) =>
+            {
+                // The follower's log ends before the compacted part. Nothing in this log can match,
+                // so the follower will be sent a snapshot.
+                let agreed = if hint.index < base {
+                    hint
+                } else {
+                    self.log.last_at_or_below(hint.index, hint.term)
+                };
+
+                let next = peer.next_after_conflict(prev, agreed);
+                peer.become_probing(next);
+            }
+            // This conflict is outdated. But the append that it refused may have to be sent again.
+            AppendResult::Conflict { .. } => {
+                let has_lost_entries = peer.note_overtaken(id.number);
+                if has_lost_entries {
+                    peer.forget_match();
+                    self.outbox
+                        .push(Effect::Event(Event::EntriesLost { member: from }));
+                }
+            }
+        }
+    }
+
+    // ---- sending, when the driver takes the effects ----
+
+    /// Sends each peer the entries that it needs and may receive now.
+    pub(crate) fn flush_replication(&mut self) {
+        let wants_round = self.wants_read_round();
+        let last = self.log.last().index;
+
+        for nth in 0.. {
+            let Role::Leader(leadership) = &self.role else {
+                return;
+            };
+            let Some(peer) = leadership.peers.values().nth(nth) else {
+                break;
+            };
+
+            // Fast path: most peers are up to date.
+            if !peer.has_all(last) {
+                let node = peer.member.node;
+                // Until the peer is up to date, or the limits for unanswered appends are reached.
+                while self.send_next(node) {}
+            }
+        }
+
+        // Reads do not wait for the next regular heartbeat.
+        if wants_round {
+            self.send_heartbeats();
+        }
+        self.answer_reads();
+    }
+
+    /// Sends one append to a peer, if it needs one and may receive it. Returns whether another one
+    /// may follow.
+    fn send_next(&mut self, node: NodeId) -> bool {
+        let last = self.log.last().index;
+        let Role::Leader(leadership) = &self.role else {
+            return false;
+        };
+        let Some(peer) = leadership.peers.get(&node) else {
+            return false;
+        };
+
+        // A probe needs no new entries, because it only finds out where the logs match.
+        let probing = peer.mode != Mode::Replicate;
+        if !peer.may_send(&self.config) || peer.fetching || (!probing && peer.next_index > last) {
+            return false;
+        }
+
+        let next = peer.next_index;
+        let Some(term) = self.log.term_at(next.previous()) else {
+            // The entry has been compacted, so the peer needs a snapshot (paper §7). Don't start
+            // the transfer before the peer is reachable.
+            let timeout = u64::from(self.config.election_timeout_ticks);
+            if peer.heard && self.now - peer.heard_at < timeout {
+                self.send_snapshot(node);
+            }
+            return false;
+        };
+        let prev = LogId {
+            index: next.previous(),
+            term,
+        };
+
+        // A peer with a full disk gets no commands, unless nothing can be committed without it. A
+        // probe still finds out where the logs match, which needs no entries.
+        if peer.full && next <= last && self.log.may_be_command(next) && !self.needs_full_peer(peer)
+        {
+            if probing {
+                self.send_append(node, prev, Entries::NONE, 0);
+            }
+            return false;
+        }
+
+        // The entries of the first probe may still be on their way.
+        if probing && peer.probes_lost > 0 {
+            self.send_append(node, prev, Entries::NONE, 0);
+            return false;
+        }
+
+        let (entries, bytes) = match self.log.slice(next, last, self.config.batch_bytes_max) {
+            Some(slice) => slice,
+            // A probe without entries avoids reading them from disk, perhaps for nothing.
+            None if probing => (Entries::NONE, 0),
+            None => {
+                // The entries are only on disk. They are sent when the driver has read them. If the
+                // last read gave nothing useful, wait before the next one, or it would never end.
+                if self.now >= peer.fetch_not_before {
+                    self.with_peer(node, |peer| peer.fetching = true);
+                    self.fetch(Purpose::Peer(node), next, last);
+                }
+                return false;
+            }
+        };
+
+        let sent_all = prev.index.plus(entries.count() as u64) >= last;
+        self.send_append(node, prev, entries, bytes);
+        // A probe has to be answered first.
+        !probing && !sent_all
+    }
+
+    /// Sends `entries`, which follow `prev` and have `bytes` in total. Without entries, it is a
+    /// probe.
+    fn send_append(&mut self, node: NodeId, prev: LogId, entries: Entries, bytes: usize) {
+        let number = self.next_number();
+        let last = entries.last().map_or(prev.index, |entry| entry.id.index);
+        let now = self.now;
+        let commit = self.commit;
+        let sent_commit = self.commit_to_send();
+        let Some(leadership) = self.leadership() else {
+            return;
+        };
+        let Some(peer) = leadership.peers.get_mut(&node) else {
+            return;
+        };
+
+        peer.note_sent(number, last, bytes, now);
+        peer.sent_commit = commit;
+
+        let member = peer.member;
+        let message = Message::AppendRequest {
+            id: self.request_id(number),
+            prev,
+            entries,
+            commit: sent_commit,
+        };
+        // No need to wait for the leader's own disk: it writes the entries at the same time as the
+        // followers (thesis §10.2.1).
+        self.send(member, message, None);
+    }
+
+    /// The commit index for the followers.
+    ///
+    /// They may ignore a removed node as soon as they know that its removal is committed. But a
+    /// leader that leaves still has to transfer its leadership. So its successor tells them.
+    pub(crate) fn commit_to_send(&self) -> Index {
+        if self.membership().contains(self.me()) {
+            self.commit
+        } else {
+            let before_change = self.memberships.current_at().index.previous();
+            self.commit.min(before_change)
+        }
+    }
+
+    /// Sends entries that the driver has read from the log, starting at `from`.
+    pub(crate) fn on_fetched_for_peer(
+        &mut self,
+        node: NodeId,
+        from: Index,
+        entries: Vec<Entry>,
+        retry_at: u64,
+    ) {
+        let bytes = entries.iter().map(Entry::len_bytes).sum();
+        let later = self.now + u64::from(self.config.election_timeout_ticks);
+
+        let wanted = self.with_peer(node, |peer| {
+            // A peer with a full disk can only store a few commands. If there are more, it has to
+            // wait until it has space again.
+            let fits = !peer.full || bytes <= COMMAND_BYTES_MAX;
+            peer.fetching = false;
+            peer.fetch_not_before = if fits { retry_at } else { later };
+            // The peer may have moved on while the driver was reading.
+            fits && peer.mode == Mode::Replicate && peer.next_index == from
+        });
+
+        // The log may have been compacted while the driver was reading. Then the peer needs a
+        // snapshot.
+        let index = from.previous();
+        if wanted == Some(true)
+            && !entries.is_empty()
+            && let Some(term) = self.log.term_at(index)
+        {
+            self.send_append(node, LogId { index, term }, entries.into(), bytes);
+        }
+    }
+
+    fn peer_at(&self, nth: usize) -> Option<MemberId> {
+        match &self.role {
+            Role::Leader(leadership) => leadership.peers.values().nth(nth).map(|peer| peer.member),
+            _ => None,
+        }
+    }
+
+    pub(crate) fn with_peer<T>(
+        &mut self,
+        node: NodeId,
+        act: impl FnOnce(&mut Progress) -> T,
+    ) -> Option<T> {
+        self.leadership()?.peers.get_mut(&node).map(act)
+    }
+}

@@ -1,0 +1,487 @@
+//! What the leader knows about a peer's log, and what it may send to the peer next.
+//!
+//! Invariants: `match_index < next_index`, and `match_index` decreases only if the peer's disk was
+//! damaged or rolled back.
+
+use alloc::collections::VecDeque;
+
+use crate::config::Config;
+use crate::extensions::health::disk_stall::Stalls;
+use crate::extensions::health::replication_stall::Interruptions;
+use crate::extensions::health::slow_members::Delays;
+use crate::types::{Index, LogId, MemberId};
+use crate::util::queue::Dequeue;
+
+/// An append that was not answered yet.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub(crate) struct InFlight {
+    pub(crate) number: u64,
+    last: Index,
+    bytes: usize,
+    pub(crate) sent_at: u64,
+}
+
+/// A probe that was not answered yet.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub(crate) struct ProbeSent {
+    pub(crate) number: u64,
+    pub(crate) sent_at: u64,
+}
+
+/// The part of the log that a peer needs after a long transfer.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub(crate) struct CatchUp {
+    /// The last entry of the snapshot that it has received.
+    pub(crate) from: Index,
+    /// Snapshots after this entry no longer wait for the peer.
+    pub(crate) until: Index,
+}
+
+/// How the leader sends entries to a peer.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub(crate) enum Mode {
+    /// The leader looks for the last common entry, with one append at a time.
+    Probe(Option<ProbeSent>),
+    /// The logs match up to `next_index`. Appends follow each other without waiting for responses.
+    Replicate,
+    /// The peer receives a snapshot. Until the transfer ends, it gets only heartbeats.
+    Snapshot {
+        /// The request number of the transfer.
+        number: u64,
+        /// The last entry that the snapshot covers.
+        last: Index,
+    },
+}
+
+/// The most times that the wait for the answer to a probe doubles.
+const PROBE_DOUBLINGS_MAX: u32 = 4;
+
+/// The state of replication to one peer.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub(crate) struct Progress {
+    pub(crate) member: MemberId,
+    /// The highest entry that is known to be on the peer's disk (matchIndex, paper fig. 2).
+    pub(crate) match_index: Index,
+    /// The leader's newest request when a response last confirmed `match_index`. Older requests
+    /// cannot prove that the peer has lost entries since.
+    pub(crate) shown_at: u64,
+    /// The next entry to send (nextIndex, paper fig. 2).
+    pub(crate) next_index: Index,
+    pub(crate) mode: Mode,
+    /// How many probes in a row were not answered in time, up to [`PROBE_DOUBLINGS_MAX`].
+    pub(crate) probes_lost: u32,
+    pub(crate) in_flight: VecDeque<InFlight>,
+    in_flight_bytes: usize,
+    /// Set if the connection for entries has broken since `match_index` last rose.
+    pub(crate) interruptions: Option<Interruptions>,
+    /// When the peer last answered. Until it has, this is when the leader started to count it.
+    pub(crate) heard_at: u64,
+    /// Whether the peer has answered in this term.
+    pub(crate) heard: bool,
+    /// The newest heartbeat round that the peer has answered.
+    pub(crate) round: u64,
+    /// The commit index that was last sent to the peer.
+    pub(crate) sent_commit: Index,
+    /// Whether the peer last reported a full disk.
+    pub(crate) full: bool,
+    /// Whether clients cannot connect to the peer, according to its last heartbeat response. None
+    /// before the first one.
+    pub(crate) unusable: Option<bool>,
+    /// Whether the peer last reported that too many voters are silent for it to win an election.
+    pub(crate) lacks_quorum: bool,
+    /// The stalls of its disk in its last heartbeat response.
+    pub(crate) stalls: Stalls,
+    /// The delays in its last heartbeat response.
+    pub(crate) delays: Delays,
+    /// Whether the driver is reading entries for this peer.
+    pub(crate) fetching: bool,
+    /// When the next such request is allowed.
+    pub(crate) fetch_not_before: u64,
+    /// Set while the peer catches up after a long transfer.
+    pub(crate) catch_up: Option<CatchUp>,
+}
+
+impl Progress {
+    /// A peer that the leader knows nothing about. It assumes that the logs are equal, until a
+    /// response shows otherwise (paper fig. 2).
+    pub(crate) fn new(member: MemberId, last: Index, now: u64) -> Self {
+        Self {
+            member,
+            match_index: Index::ZERO,
+            shown_at: 0,
+            next_index: last.next(),
+            mode: Mode::Probe(None),
+            probes_lost: 0,
+            in_flight: VecDeque::new(),
+            in_flight_bytes: 0,
+            interruptions: None,
+            heard_at: now,
+            heard: false,
+            round: 0,
+            sent_commit: Index::ZERO,
+            full: false,
+            unusable: None,
+            lacks_quorum: false,
+            stalls: Stalls::default(),
+            delays: Delays::default(),
+            fetching: false,
+            fetch_not_before: 0,
+            catch_up: None,
+        }
+    }
+
+    pub(crate) fn note_heard(&mut self, now: u64) {
+        self.heard_at = now;
+        self.heard = true;
+    }
+
+    /// Asserts the invariants, for a leader whose log ends at `last`.
+    pub(crate) fn check(&self, last: Index) {
+        self.check_next();
+        assert!(
+            self.match_index <= last,
+            "{} is said to have {} of a log that ends at {last}",
+            self.member,
+            self.match_index
+        );
+    }
+
+    fn check_next(&self) {
+        assert!(
+            self.match_index < self.next_index,
+            "{}: match index {} and next index {}",
+            self.member,
+            self.match_index,
+            self.next_index
+        );
+    }
+
+    /// The number of unanswered appends, and their total size in bytes.
+    pub(crate) fn in_flight(&self) -> (usize, usize) {
+        (self.in_flight.len(), self.in_flight_bytes)
+    }
+
+    /// Whether the peer was sent the whole log up to `last`, and nothing seems to be lost.
+    #[inline]
+    pub(crate) fn has_all(&self, last: Index) -> bool {
+        self.mode == Mode::Replicate && self.next_index > last
+    }
+
+    /// Whether another append may be sent now.
+    pub(crate) fn may_send(&self, config: &Config) -> bool {
+        match self.mode {
+            // The peer would refuse entries until it has the snapshot.
+            Mode::Snapshot { .. } => false,
+            // Another probe would ask the same question again.
+            Mode::Probe(sent) => sent.is_none(),
+            // Flow control: a slow peer must not fill the network with appends.
+            Mode::Replicate => {
+                self.in_flight.len() < config.inflight_appends_max
+                    && self.in_flight_bytes < config.inflight_bytes_max
+            }
+        }
+    }
+
+    /// An append was sent. `last` is its last entry, or `prev` if it has none.
+    pub(crate) fn note_sent(&mut self, number: u64, last: Index, bytes: usize, now: u64) {
+        match &mut self.mode {
+            // `next_index` stays until the peer confirms that the logs match there.
+            Mode::Probe(sent) => {
+                *sent = Some(ProbeSent {
+                    number,
+                    sent_at: now,
+                });
+            }
+            Mode::Replicate => {
+                assert!(
+                    last >= self.next_index,
+                    "an append must start at {}, not at {last}",
+                    self.next_index
+                );
+                self.in_flight.push_back(InFlight {
+                    number,
+                    last,
+                    bytes,
+                    sent_at: now,
+                });
+                self.in_flight_bytes += bytes;
+                // Assume success. The next append can follow at once.
+                self.next_index = last.next();
+                self.check_next();
+            }
+            Mode::Snapshot { .. } => {}
+        }
+    }
+
+    /// A response shows that the logs match up to `index`. The leader's log ends at `last`, and its
+    /// newest request is `newest`. Returns whether this raised `match_index`.
+    pub(crate) fn note_matched(&mut self, index: Index, last: Index, newest: u64) -> bool {
+        // One response acknowledges all earlier appends too. Their own responses may be lost.
+        while let Some(oldest) = self.in_flight.dequeue_if(|oldest| oldest.last <= index) {
+            self.in_flight_bytes -= oldest.bytes;
+        }
+
+        let advanced = index > self.match_index;
+        if advanced {
+            self.match_index = index;
+            self.interruptions = None;
+        }
+        // The peer still has everything that it has acknowledged before.
+        if index == self.match_index {
+            self.shown_at = newest;
+        }
+
+        // A peer may acknowledge more than was sent in this mode, for example after a snapshot.
+        self.next_index = self.next_index.max(self.match_index.next());
+        self.check(last);
+        advanced
+    }
+
+    /// Stores whether the peer's disk is full, according to its response to append `number`.
+    pub(crate) fn note_full(&mut self, full: bool, number: u64) {
+        self.full = full;
+
+        // The peer has rejected the commands of this append. They must be sent again when it has
+        // space.
+        if full && self.in_flight.iter().any(|append| append.number == number) {
+            self.resend_unmatched();
+        }
+    }
+
+    /// The peer has refused append `number`, although it had acknowledged the entry before it.
+    /// Returns whether the peer has lost entries since.
+    pub(crate) fn note_overtaken(&mut self, number: u64) -> bool {
+        let counts = self.is_under_way(number);
+        // The append was sent before the acknowledgement, so it had overtaken the one before.
+        if counts && number <= self.shown_at {
+            self.resend_unmatched();
+        }
+
+        // A peer that has lost entries would refuse every copy. So a heartbeat response has to show
+        // where the logs match now.
+        counts && number > self.shown_at
+    }
+
+    /// The peer has lost entries that it had acknowledged. Looks for the last common entry again.
+    pub(crate) fn forget_match(&mut self) {
+        let next = self.match_index.next();
+        self.match_index = Index::ZERO;
+        self.become_probing(next);
+    }
+
+    /// Sends everything after `match_index` again.
+    fn resend_unmatched(&mut self) {
+        self.become_probing(self.match_index.next());
+        self.become_replicating();
+    }
+
+    /// The last common entry was found.
+    pub(crate) fn become_replicating(&mut self) {
+        // Appends that are already in flight stay valid.
+        if self.mode != Mode::Replicate {
+            self.mode = Mode::Replicate;
+            self.next_index = self.match_index.next();
+            self.check_next();
+        }
+    }
+
+    /// Searches for the last common entry, from `next` on.
+    pub(crate) fn become_probing(&mut self, next: Index) {
+        self.mode = Mode::Probe(None);
+        self.probes_lost = 0;
+
+        // Entries up to `match_index` are known to match until the term ends.
+        self.next_index = next.max(self.match_index.next());
+        self.check_next();
+
+        // These appends were based on a wrong guess. Their responses are ignored.
+        self.in_flight.clear();
+        self.in_flight_bytes = 0;
+    }
+
+    /// A transfer of a snapshot that ends at `last` has started.
+    pub(crate) fn become_snapshot(&mut self, number: u64, last: Index) {
+        self.become_probing(last.next());
+        self.mode = Mode::Snapshot { number, last };
+    }
+
+    /// The transfer has ended. `newest` is the number of the leader's newest request.
+    pub(crate) fn end_snapshot(&mut self, sent: bool, newest: u64, now: u64) {
+        // The peer may have caught up by other means in the meantime.
+        if let Mode::Snapshot { last, .. } = self.mode {
+            self.become_probing(if sent { last.next() } else { Index::ZERO });
+            // The next append waits for a heartbeat round. After a success, the response may still
+            // be on its way. After a failure, this limits how often a snapshot is sent.
+            self.mode = Mode::Probe(Some(ProbeSent {
+                number: newest,
+                sent_at: now,
+            }));
+        }
+    }
+
+    /// Starts to replicate if an acknowledgement up to `index` shows that the logs match far
+    /// enough. `base` is the last entry that the leader has compacted.
+    pub(crate) fn note_agreement(&mut self, index: Index, base: Index) {
+        let agreed = match self.mode {
+            Mode::Replicate => false,
+            Mode::Probe(_) => index >= self.next_index.previous(),
+            // The leader still has everything after `index`, so the peer needs no snapshot any
+            // more.
+            Mode::Snapshot { .. } => index >= base,
+        };
+        if agreed {
+            self.become_replicating();
+        }
+    }
+
+    /// Whether a response to append `number` is still expected.
+    pub(crate) fn is_under_way(&self, number: u64) -> bool {
+        match self.mode {
+            Mode::Probe(sent) => sent.is_some_and(|probe| probe.number == number),
+            // Later ones are in flight too, or are empty and ask about those.
+            Mode::Replicate => {
+                (self.in_flight.front()).is_some_and(|oldest| oldest.number <= number)
+            }
+            Mode::Snapshot { .. } => false,
+        }
+    }
+
+    /// Where to probe next. The peer has refused `refused`, and `agreed` is the last entry of the
+    /// leader that may match, according to the peer's hint.
+    pub(crate) fn next_after_conflict(&self, refused: Index, agreed: LogId) -> Index {
+        // The search must go backwards, whatever the peer says. Otherwise it might never end.
+        agreed
+            .index
+            .min(refused.previous())
+            .next()
+            .max(self.match_index.next())
+    }
+
+    /// Whether a response about `index` answers the current probe. On a slow link, several copies
+    /// of a probe may be in flight, and a response to any of them is valid.
+    pub(crate) fn is_asked(&self, index: Index) -> bool {
+        matches!(self.mode, Mode::Probe(_)) && index == self.next_index.previous()
+    }
+
+    /// The peer has answered heartbeat `number`, and reports a log that matches up to
+    /// `match_index`. While no entries are sent, only this shows that an append may be lost, or that
+    /// the peer has restarted. Returns whether to ask what has become of the appends in flight.
+    pub(crate) fn note_heartbeat_answered(
+        &mut self,
+        number: u64,
+        match_index: Index,
+        now: u64,
+        config: &Config,
+    ) -> bool {
+        // A message that was sent before an answered heartbeat may be lost. But it may also be
+        // slow, or its response may wait for the peer's disk. So some time has to pass as well.
+        let is_overdue = |sent: u64, sent_at: u64, wait_ticks: u32| {
+            number > sent && now.saturating_sub(sent_at) >= u64::from(wait_ticks)
+        };
+
+        match self.mode {
+            // Send another probe. The peer's disk may hang, so the pauses become longer.
+            Mode::Probe(Some(probe)) => {
+                let pause = config.heartbeat_ticks << self.probes_lost;
+                let wait_ticks = pause.min(config.election_timeout_ticks);
+                if is_overdue(probe.number, probe.sent_at, wait_ticks) {
+                    self.mode = Mode::Probe(None);
+                    self.probes_lost = (self.probes_lost + 1).min(PROBE_DOUBLINGS_MAX);
+                }
+            }
+            // The driver reports the end of a transfer, so nothing can be lost unnoticed.
+            Mode::Probe(None) | Mode::Snapshot { .. } => {}
+            Mode::Replicate => {
+                let wait_ticks = config.election_timeout_ticks / 2;
+                if let Some(oldest) = self.in_flight.front_mut()
+                    && is_overdue(oldest.number, oldest.sent_at, wait_ticks)
+                {
+                    // The question may be lost too, and is repeated after the same time.
+                    oldest.sent_at = now;
+                    return true;
+                }
+
+                // A restarted peer no longer knows how far its log matches. A probe tells it.
+                let restarted = self.in_flight.is_empty()
+                    && match_index < self.match_index
+                    && number > self.shown_at;
+                if restarted {
+                    self.become_probing(self.match_index.next());
+                }
+            }
+        }
+        false
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::types::{Incarnation, NodeId};
+
+    fn progress() -> Progress {
+        let mut progress = Progress::new(
+            MemberId {
+                node: NodeId(2),
+                incarnation: Incarnation(2),
+            },
+            Index(2),
+            0,
+        );
+        progress.become_replicating();
+        progress
+    }
+
+    /// Late responses never decrease the match index or the next index. F-P9.
+    #[test]
+    fn late_answers_move_nothing_back() {
+        let mut p = progress();
+        assert!(p.note_matched(Index(5), Index(9), 1));
+        assert!(!p.note_matched(Index(3), Index(9), 1));
+        assert_eq!((p.match_index, p.next_index), (Index(5), Index(6)));
+        p.become_probing(Index(2));
+        assert_eq!(p.next_index, Index(6));
+        assert_eq!(p.next_after_conflict(Index(4), LogId::new(3, 1)), Index(6));
+        assert_eq!(
+            p.next_after_conflict(Index(9), LogId::new(20, 1)),
+            Index(9),
+            "a hint never leads forwards"
+        );
+    }
+
+    /// The disk of the peer hangs, so it answers only heartbeats. F-P24.
+    #[test]
+    fn unanswered_probes_become_rare() {
+        let config = Config::new(0);
+        let mut p = progress();
+        p.become_probing(Index(2));
+        let mut sent = 0;
+        for heartbeat in 1..=200 {
+            let now = heartbeat * u64::from(config.heartbeat_ticks);
+            if p.may_send(&config) {
+                p.note_sent(heartbeat, Index(2), 100, now);
+                sent += 1;
+            }
+            p.note_heartbeat_answered(heartbeat + 1, Index::ZERO, now, &config);
+        }
+        assert!((20..30).contains(&sent), "{sent}");
+    }
+
+    /// The limits for unanswered appends. One response can acknowledge several.
+    #[test]
+    fn windows() {
+        let mut config = Config::new(0);
+        config.inflight_appends_max = 2;
+        config.inflight_bytes_max = 100;
+        let mut p = progress();
+        p.note_sent(1, Index(2), 10, 0);
+        assert!(p.may_send(&config));
+        p.note_sent(2, Index(3), 10, 0);
+        assert!(!p.may_send(&config), "two are under way");
+        p.note_matched(Index(3), Index(3), 2);
+        assert!(p.may_send(&config));
+        p.note_sent(3, Index(4), 100, 0);
+        assert!(!p.may_send(&config), "100 bytes are under way");
+        assert!(p.is_under_way(3) && !p.is_under_way(2));
+    }
+}

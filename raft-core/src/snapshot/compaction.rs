@@ -1,0 +1,104 @@
+//! Log compaction (paper §7): removes the entries that a durable snapshot covers.
+
+use crate::effect::Effect;
+use crate::raft::Raft;
+use crate::replication::progress::{CatchUp, Mode};
+use crate::role::Role;
+use crate::types::{Index, JobId};
+use crate::util::queue::Dequeue;
+
+/// After a transfer, a follower may take this many times as long to catch up, measured in entries.
+/// That is enough if it receives entries one and a half times as fast as clients write them.
+const CATCH_UP_FACTOR: u64 = 2;
+
+impl Raft {
+    /// Writes up to `job` are on disk. If one of them recorded a snapshot, the log can be
+    /// compacted.
+    pub(crate) fn on_snapshots_durable(&mut self, job: JobId) {
+        // Fast path: no snapshot is waiting for the disk.
+        if self.snapshots.recording.is_empty() {
+            return;
+        }
+
+        let durable = &self.snapshots.durable;
+        let previous = durable
+            .as_ref()
+            .map_or(Index::ZERO, |snapshot| snapshot.last.index);
+
+        let mut recorded = false;
+        while let Some((_, snapshot)) = self.snapshots.recording.dequeue_if(|(id, _)| *id <= job) {
+            // From now on, followers receive this one.
+            self.snapshots.durable = Some(snapshot);
+            recorded = true;
+        }
+
+        if recorded {
+            self.compact_log(previous);
+        }
+    }
+
+    pub(crate) fn on_request_compaction(&mut self, up_to: Index) {
+        let unwanted_to = &mut self.snapshots.unwanted_to;
+        *unwanted_to = up_to.max(*unwanted_to);
+        // The newest snapshot may already cover these entries.
+        self.compact_log(Index::ZERO);
+    }
+
+    /// Removes entries that the newest snapshot covers. The snapshot before it ended at `previous`.
+    fn compact_log(&mut self, previous: Index) {
+        // Without a snapshot policy, this node keeps its whole log.
+        let (Some(policy), Some(snapshot)) = (&self.config.snapshots, &self.snapshots.durable)
+        else {
+            return;
+        };
+
+        // Some entries before a snapshot stay, because sending a few entries to a slow follower is
+        // cheaper than sending the snapshot.
+        let sizes = &self.snapshots.sizes;
+        let retained_from = |end: Index| {
+            let by_entries = Index(end.0.saturating_sub(policy.retained_entries));
+            by_entries.max(sizes.first_within(end, policy.retained_bytes))
+        };
+        let end = snapshot.last.index;
+        let mut up_to = retained_from(end);
+
+        // Followers do not send entries, so they have nobody to keep them for.
+        if let Role::Leader(leadership) = &mut self.role {
+            let timeout = u64::from(self.config.election_timeout_ticks);
+            for peer in leadership.peers.values_mut() {
+                // Its time is over, or a full disk keeps it from catching up or needs the space.
+                if peer.catch_up.is_some_and(|it| end > it.until) || peer.full || self.full {
+                    peer.catch_up = None;
+                }
+
+                // Keep what live followers still need. The previous snapshot limits this, so that a
+                // slow follower cannot make the log grow forever.
+                if peer.heard && self.now - peer.heard_at < timeout {
+                    let limit = retained_from(previous);
+                    let limit = peer.catch_up.map_or(limit, |it| limit.min(it.from));
+                    up_to = up_to.min(peer.match_index.max(limit));
+                }
+
+                // A follower that receives a snapshot needs the entries after it. Without them, it
+                // would need another snapshot. It also needs time to fetch them afterwards.
+                if let Mode::Snapshot { last, .. } = peer.mode {
+                    up_to = up_to.min(last);
+                    let backlog = end.0.saturating_sub(last.0);
+                    let until = Index(end.0 + CATCH_UP_FACTOR * backlog);
+                    peer.catch_up = Some(CatchUp { from: last, until });
+                }
+            }
+        }
+
+        // Such entries help no follower, and damaged ones would cost the next start its log.
+        let up_to = up_to.max(self.snapshots.unwanted_to.min(end));
+
+        // The earlier snapshot may already have allowed more than this one.
+        if up_to > self.log.base().index {
+            self.log.compact(up_to);
+            let up_to = self.log.base();
+            self.snapshots.sizes.forget_before(up_to.index);
+            self.outbox.push(Effect::CompactLog { up_to });
+        }
+    }
+}
