@@ -5,8 +5,8 @@ use clap::{Parser, Subcommand};
 use xtask_cluster::demo;
 
 use crate::{
-    bench, bugs, ci, fuzz, kubernetes, long, package, pods, portability, robustness, search, sim,
-    spec, test, year,
+    bench, ci, fuzz, kubernetes, long, mutants, package, pods, portability, robustness, search,
+    sim, soak, spec, test,
 };
 
 /// Development commands for this repository
@@ -27,13 +27,13 @@ enum Verb {
     Search(search::Arguments),
     Sim(sim::Arguments),
     Spec(spec::Arguments),
-    Bugs(bugs::Arguments),
+    Mutants(mutants::Arguments),
     Fuzz(fuzz::Arguments),
     Kubernetes(kubernetes::Arguments),
     Pods(pods::Arguments),
     Robustness(robustness::Arguments),
-    Year(year::Arguments),
-    YearOf(year::programs::Arguments),
+    Soak(soak::Arguments),
+    SoakApp(soak::programs::Arguments),
     Package(package::Arguments),
     Portability(portability::Arguments),
 }
@@ -48,8 +48,8 @@ impl Verb {
                 | Verb::Kubernetes(_)
                 | Verb::Pods(_)
                 | Verb::Robustness(_)
-                | Verb::Year(_)
-                | Verb::YearOf(_)
+                | Verb::Soak(_)
+                | Verb::SoakApp(_)
                 | Verb::Package(_)
                 | Verb::Portability(_)
         )
@@ -76,13 +76,13 @@ pub fn run() -> Result<()> {
         Verb::Search(arguments) => search::run(&arguments),
         Verb::Sim(arguments) => sim::run(&arguments),
         Verb::Spec(arguments) => spec::run(&arguments),
-        Verb::Bugs(arguments) => bugs::run(&arguments),
+        Verb::Mutants(arguments) => mutants::run(&arguments),
         Verb::Fuzz(arguments) => fuzz::run(&arguments),
         Verb::Kubernetes(arguments) => kubernetes::run(&arguments),
         Verb::Pods(arguments) => pods::run(&arguments),
         Verb::Robustness(arguments) => robustness::run(&arguments),
-        Verb::Year(arguments) => year::run(&arguments),
-        Verb::YearOf(arguments) => year::programs::run(&arguments),
+        Verb::Soak(arguments) => soak::run(&arguments),
+        Verb::SoakApp(arguments) => soak::programs::run(&arguments),
         Verb::Package(arguments) => package::run(&arguments),
         Verb::Portability(arguments) => portability::run(&arguments),
     }

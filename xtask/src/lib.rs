@@ -5,7 +5,6 @@
 
 mod abort;
 pub mod bench;
-pub mod bugs;
 mod checks;
 pub mod ci;
 pub mod command_line;
@@ -14,15 +13,16 @@ mod git;
 mod go;
 pub mod kubernetes;
 pub mod long;
+pub mod mutants;
 pub mod package;
 pub mod pods;
 pub mod portability;
 pub mod robustness;
 pub mod search;
 pub mod sim;
+pub mod soak;
 pub mod spec;
 pub mod test;
 pub mod writers;
-pub mod year;
 
 pub use xtask_cluster::{cargo, local};

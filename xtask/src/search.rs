@@ -7,7 +7,7 @@ use std::process::Command;
 use anyhow::{Context, Result, ensure};
 use clap::{Args, ValueEnum};
 
-use crate::bugs;
+use crate::mutants;
 use crate::sim::Programs;
 
 /// Search every reachable state of a small cluster
@@ -43,9 +43,9 @@ pub fn run(arguments: &Arguments) -> Result<()> {
     searched(command.args(["--bound", bound]))
 }
 
-/// Runs the small searches, which take seconds. `sim::ci` says why the program is that of `bugs`.
+/// Runs the small searches, which take seconds. `sim::ci` says why the program is that of `mutants`.
 pub(crate) fn ci() -> Result<()> {
-    let mut command = Command::new(bugs::programs()?.search);
+    let mut command = Command::new(mutants::programs()?.search);
     searched(command.args(["--bound", "ci"]))
 }
 

@@ -6,7 +6,7 @@ use std::process::{Command, Stdio};
 use anyhow::{Context, Result, ensure};
 use clap::Args;
 
-use crate::{bugs, cargo, git};
+use crate::{cargo, git, mutants};
 
 /// The first seed of CI. A few coverage marks are so rare that not every range of seeds has them all.
 const CI_FIRST_SEED: u64 = 502_401;
@@ -71,10 +71,10 @@ pub fn run(arguments: &Arguments) -> Result<()> {
 
 /// Simulates the seeds of CI, which must cover all coverage marks.
 ///
-/// The optimized program contains the deliberate bugs, but none is active. So `search`, `bugs`,
+/// The optimized program contains the mutants, but none is active. So `search`, `mutants`,
 /// `sim` and `replay` share one build.
 pub(crate) fn ci() -> Result<()> {
-    let program = bugs::programs()?.simulator;
+    let program = mutants::programs()?.simulator;
     let seeds = [
         format!("--first={CI_FIRST_SEED}"),
         format!("--seeds={CI_SEEDS}"),
@@ -90,9 +90,9 @@ pub(crate) fn ci() -> Result<()> {
 }
 
 /// Checks that a seed is the same run in every build. The comparison with the program of `test`
-/// also shows that the deliberate bugs change nothing while they are off.
+/// also shows that the mutants change nothing while they are off.
 pub(crate) fn replay() -> Result<()> {
-    let program = bugs::programs()?.simulator;
+    let program = mutants::programs()?.simulator;
     // `cargo build` would choose other features than `cargo test`, and compile everything again.
     let mut build = cargo::command(&["test", "--no-run", "--test=raft-kv-sim"]);
     let [plain_program] = cargo::executables(&mut build, ["raft-kv-sim"])?;

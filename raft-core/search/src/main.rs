@@ -5,7 +5,7 @@
 //! cargo xtask search                   all searches that are too long for CI
 //! cargo xtask search --bound combined  three terms, three messages, a crash and a repeated message
 //! cargo xtask search --bound ci        small searches, and a comparison with complete ones
-//! cargo xtask bugs                     deliberate bugs, which the search must find
+//! cargo xtask mutants                     deliberate bugs, which the search must find
 //! ```
 //!
 //! A state consists of the nodes with their disks and pending writes, the messages in flight, and a

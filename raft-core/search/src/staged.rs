@@ -1,4 +1,4 @@
-//! Searches that start in a state where a deliberate bug of `raft-kv/sim/bugs/core.toml` is a few
+//! Searches that start in a state where a deliberate bug of `raft-kv/sim/mutants/core.toml` is a few
 //! steps away from breaking a safety property. Without the bug they find nothing.
 
 use raft_core::{ChangeStep, Entry, LogId, MembershipChange, Payload};

@@ -1,7 +1,7 @@
 //! Checks the tables that lead from a promise to its evidence.
 //!
 //! Each guarantee of the README has a row in `docs/testing.md`, and each row cites something. The
-//! tests, deliberate bugs and invariants that are cited there and in `docs/limits.md` exist.
+//! tests, mutants and invariants that are cited there and in `docs/limits.md` exist.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -19,7 +19,7 @@ const SIMULATOR: &str = "raft-kv/sim/src/";
 /// Everything that a table can cite.
 pub(super) struct Evidence {
     tests: Vec<Test>,
-    bugs: BTreeSet<String>,
+    mutants: BTreeSet<String>,
     /// Numbers such as `I7`.
     invariants: BTreeSet<String>,
 }
@@ -31,11 +31,11 @@ struct Test {
 }
 
 impl Evidence {
-    /// Begins with the names of the deliberate bugs.
-    pub(super) fn new(bugs: BTreeSet<String>) -> Self {
+    /// Begins with the names of the mutants.
+    pub(super) fn new(mutants: BTreeSet<String>) -> Self {
         Self {
             tests: Vec::new(),
-            bugs,
+            mutants,
             invariants: BTreeSet::new(),
         }
     }
@@ -79,7 +79,7 @@ impl Evidence {
         let mut wrong = unsupported(&guarantees, &table);
         for name in quoted(&table).filter(|name| self.lacks(name)) {
             wrong.push(format!(
-                "{TESTING}: `{name}` is no test, deliberate bug or invariant"
+                "{TESTING}: `{name}` is no test, mutant or invariant"
             ));
         }
         for name in quoted(&limits).filter(|name| self.lacks_test(name)) {
@@ -88,10 +88,10 @@ impl Evidence {
         Ok(wrong)
     }
 
-    /// Whether `name` has the form of an invariant, a bug or a test, but does not exist.
+    /// Whether `name` has the form of an invariant, a mutant or a test, but does not exist.
     fn lacks(&self, name: &str) -> bool {
         if name.starts_with(char::is_uppercase) {
-            !self.invariants.contains(name) && !self.bugs.contains(name)
+            !self.invariants.contains(name) && !self.mutants.contains(name)
         } else {
             self.lacks_test(name)
         }

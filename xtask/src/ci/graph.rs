@@ -84,7 +84,7 @@ const LAYERS: [(&str, &[&str]); 38] = [
         &["raft-core", "raft-node-protocol", "xtask-process"],
     ),
     ("xtask-fuzz", &["raft-kv", "raft-kv-sim", "raft-sqlite"]),
-    ("xtask-notes", &["raft-sqlite"]),
+    ("xtask-soak-app", &["raft-sqlite"]),
     ("xtask-process", &[]),
     ("xtask-cluster", &["xtask-process"]),
     ("xtask-http", &[]),

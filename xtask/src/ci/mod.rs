@@ -79,7 +79,7 @@ const PARTS: [Part; 24] = [
     Part {
         name: "simulator",
         what: "the simulator and the search compile, with all mutations",
-        run: || crate::bugs::programs().map(drop),
+        run: || crate::mutants::programs().map(drop),
     },
     Part {
         name: "quick-start",
@@ -97,9 +97,9 @@ const PARTS: [Part; 24] = [
         run: crate::search::ci,
     },
     Part {
-        name: "bugs",
-        what: "mutation tests: bugs that the search and the simulator must find",
-        run: crate::bugs::ci,
+        name: "mutants",
+        what: "mutation tests: mutants that the search and the simulator must find",
+        run: crate::mutants::ci,
     },
     Part {
         name: "sim",
@@ -201,7 +201,7 @@ const STAGES: [Stage; 4] = [
                 "fuzz",
                 "examples",
             ],
-            &["sim", "bugs", "spec", "search"],
+            &["sim", "mutants", "spec", "search"],
         ],
     },
     Stage {

@@ -8,7 +8,7 @@ use anyhow::{Context, Result, ensure};
 use tempfile::TempDir;
 
 use super::cargo_passes;
-use crate::{bugs, cargo};
+use crate::{cargo, mutants};
 
 /// A package contains only the files in its own folder, so each has a copy of these.
 const LICENCES: [&str; 2] = ["LICENSE-APACHE", "LICENSE-MIT"];
@@ -65,7 +65,7 @@ fn publishable_copy() -> Result<TempDir> {
     let manifest = manifest.replace("publish = false", "publish = true");
 
     let copy = tempfile::tempdir().context("cannot create a temporary folder")?;
-    bugs::copy_source(&root, copy.path(), [("Cargo.toml".into(), manifest)].into())?;
+    mutants::copy_source(&root, copy.path(), [("Cargo.toml".into(), manifest)].into())?;
     Ok(copy)
 }
 

@@ -99,12 +99,12 @@ pub(super) fn check() -> Result<()> {
 
     let packages: Vec<&str> = packages.iter().map(String::as_str).collect();
     wrong.extend(super::programs::forgotten(&root, &packages)?);
-    wrong.extend(crate::bugs::faults(&root)?);
+    wrong.extend(crate::mutants::faults(&root)?);
 
     let mut files = Vec::new();
     text_files(&root, &mut files)?;
     let mut tested_faults = BTreeSet::new();
-    let mut evidence = Evidence::new(crate::bugs::names(&root)?);
+    let mut evidence = Evidence::new(crate::mutants::names(&root)?);
     for path in files {
         let text =
             fs::read_to_string(&path).with_context(|| format!("cannot read {}", path.display()))?;

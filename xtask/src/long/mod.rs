@@ -18,8 +18,10 @@ use clap::Args;
 use self::record::Record;
 use self::seeds::Seeds;
 use crate::checks::{self, Mode, Outcome, Part, Selection, Task, needs};
-use crate::year::programs::Kind;
-use crate::{bench, bugs, cargo, ci, fuzz, git, kubernetes, pods, portability, robustness, year};
+use crate::soak::programs::Kind;
+use crate::{
+    bench, cargo, ci, fuzz, git, kubernetes, mutants, pods, portability, robustness, soak,
+};
 
 /// Run the checks that CI leaves out, which takes hours
 ///
@@ -111,9 +113,9 @@ const PARTS: [LongPart; 28] = [
         run: |_| environments::check(),
     },
     Part {
-        name: "bugs",
-        what: "mutation tests: bugs that ordinary tests must find",
-        run: |_| bugs::long(),
+        name: "mutants",
+        what: "mutation tests: mutants that ordinary tests must find",
+        run: |_| mutants::long(),
     },
     Part {
         name: "properties",
@@ -189,19 +191,19 @@ const PARTS: [LongPart; 28] = [
         },
     },
     Part {
-        name: "year",
+        name: "soak",
         what: "soak test: a cluster runs for an hour without data loss or leaks",
-        run: |seeds| needs::run_with("the soak test", "etcdctl", || year::long(seeds.first)),
+        run: |seeds| needs::run_with("the soak test", "etcdctl", || soak::long(seeds.first)),
     },
     Part {
-        name: "year-of-state",
+        name: "soak-state",
         what: "soak test of an application with a `State` whose types change",
-        run: |seeds| year::programs::long(Kind::State, seeds.first),
+        run: |seeds| soak::programs::long(Kind::State, seeds.first),
     },
     Part {
-        name: "year-of-sqlite",
+        name: "soak-sqlite",
         what: "soak test of an application with SQLite whose schema changes",
-        run: |seeds| year::programs::long(Kind::Sqlite, seeds.first),
+        run: |seeds| soak::programs::long(Kind::Sqlite, seeds.first),
     },
     Part {
         name: "portability",

@@ -9,7 +9,7 @@ use anyhow::{Context, Result};
 use super::seeds::Seeds;
 use crate::checks::{all_pass, passes};
 use crate::ci::cargo_passes;
-use crate::{bugs, cargo};
+use crate::{cargo, mutants};
 
 /// The differential test spends its time in these. They keep their assertions.
 const OPTIMIZED: [&str; 3] = [
@@ -68,7 +68,7 @@ fn resolves_beside_neighbours() -> Result<()> {
 /// Runs the tests of raft-sqlite in a copy of the source, after a change of its lock file.
 fn passes_after(update: &[&str]) -> Result<()> {
     let copy = super::folder().join("rusqlite");
-    bugs::copy_source(&cargo::workspace_root(), &copy, BTreeMap::new())?;
+    mutants::copy_source(&cargo::workspace_root(), &copy, BTreeMap::new())?;
     cargo_in(&copy, update)?;
 
     let test = ["test", "--package=raft-sqlite", "--tests", "--no-fail-fast"];

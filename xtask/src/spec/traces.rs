@@ -9,9 +9,9 @@ use std::process::Command;
 use anyhow::{Context, Result, bail, ensure};
 
 use super::tlc::{self, Tlc};
-use crate::bugs;
+use crate::mutants;
 
-/// Deliberate bugs that nearly every run shows within its first seconds.
+/// Mutants that nearly every run shows within its first seconds.
 pub(super) const FREQUENT_BUGS: [&str; 4] = [
     "AcknowledgesBeforeDurable",
     "HalfIsAMajority",
@@ -19,7 +19,7 @@ pub(super) const FREQUENT_BUGS: [&str; 4] = [
     "VotesBeforeDurable",
 ];
 
-/// Deliberate bugs that break a rule of the specification before the simulator ends the run.
+/// Mutants that break a rule of the specification before the simulator ends the run.
 pub(super) const BUGS: [&str; 16] = [
     "AcknowledgesBeforeDurable",
     "AdoptsAtCommit",
@@ -44,19 +44,19 @@ pub(super) const BUGS: [&str; 16] = [
 const SETUP: &str =
     "--clients 2 --coordination 0,0,0,300 --horizon 30 --exactly all,-rot,-rollback,-standby";
 
-/// One TLC process replays this number of seeds, and at most this number of runs with bugs.
+/// One TLC process replays this number of seeds, and at most this number of runs with mutants.
 const BATCH: usize = 2;
 const BUGS_PER_BATCH: usize = 4;
 
 /// How many batches may run until every action was used, and every wrong trace was rejected.
 const BATCHES_MAX: usize = 20;
 
-/// The seeds among which to look for runs with a rare event, or with a deliberate bug.
+/// The seeds among which to look for runs with a rare event, or with a mutant.
 const SEARCHED: Range<u64> = 1..2000;
 
 /// Checks that the specification accepts the traces of some seeds.
 pub(super) fn check(tlc: &Tlc, first: u64, count: u64) -> Result<()> {
-    let simulator = bugs::programs()?.simulator;
+    let simulator = mutants::programs()?.simulator;
     let seeds: Vec<u64> = (first..first.saturating_add(count)).collect();
 
     for (seeds, nodes) in seeds
@@ -71,15 +71,18 @@ pub(super) fn check(tlc: &Tlc, first: u64, count: u64) -> Result<()> {
 }
 
 /// Tests the specification too: correct traces use each of its actions, and it rejects altered
-/// traces and those with `bugs`. Takes seeds until all that was seen, so that it does not depend on
-/// what a seed happens to do. The first batch is usually enough for four bugs.
-pub(super) fn check_both_ways(tlc: &Tlc, bugs: &[&str]) -> Result<()> {
+/// traces and those with `mutants`. Takes seeds until all that was seen, so that it does not depend on
+/// what a seed happens to do. The first batch is usually enough for four mutants.
+pub(super) fn check_both_ways(tlc: &Tlc, mutants: &[&str]) -> Result<()> {
     check_examples(tlc)?;
 
-    let simulator = bugs::programs()?.simulator;
+    let simulator = mutants::programs()?.simulator;
     let mut seeds = SEARCHED;
-    let mut open_bugs: Vec<_> = bugs.iter().map(|bug| (*bug, SEARCHED)).collect();
-    let mut wanted: BTreeSet<String> = bugs.iter().map(|bug| format!("bug {bug}")).collect();
+    let mut open_mutants: Vec<_> = mutants.iter().map(|mutant| (*mutant, SEARCHED)).collect();
+    let mut wanted: BTreeSet<String> = mutants
+        .iter()
+        .map(|mutant| format!("mutant {mutant}"))
+        .collect();
     let mut shown = BTreeSet::new();
 
     for _ in 0..BATCHES_MAX {
@@ -88,8 +91,8 @@ pub(super) fn check_both_ways(tlc: &Tlc, bugs: &[&str]) -> Result<()> {
         for _ in 0..BATCH {
             runs.push(batch.find(&mut seeds, None, Run::has_rare_steps)?);
         }
-        for (bug, seeds) in open_bugs.iter_mut().take(BUGS_PER_BATCH) {
-            runs.push(batch.find(seeds, Some(bug), |run| run.has_failed)?);
+        for (mutant, seeds) in open_mutants.iter_mut().take(BUGS_PER_BATCH) {
+            runs.push(batch.find(seeds, Some(mutant), |run| run.has_failed)?);
         }
 
         let printed = batch.replay(tlc, "Altered", &runs)?;
@@ -97,16 +100,16 @@ pub(super) fn check_both_ways(tlc: &Tlc, bugs: &[&str]) -> Result<()> {
         // that list.
         wanted.extend(reported(&printed, "wanted"));
         shown.extend(reported(&printed, "used").chain(reported(&printed, "rejected")));
-        // The specification may accept a failed run. Such a bug is tried again with later seeds.
-        open_bugs.retain(|(bug, _)| !shown.contains(&format!("bug {bug}")));
+        // The specification may accept a failed run. Such a mutant is tried again with later seeds.
+        open_mutants.retain(|(mutant, _)| !shown.contains(&format!("mutant {mutant}")));
 
         if wanted.is_subset(&shown) {
             let actions = wanted.iter().filter(|name| name.starts_with("action "));
             let actions = actions.count();
-            let bugs = bugs.len();
-            let altered = wanted.len() - actions - bugs;
+            let mutants = mutants.len();
+            let altered = wanted.len() - actions - mutants;
             println!("   the traces use all {actions} actions");
-            println!("   {altered} altered traces and {bugs} deliberate bugs were rejected");
+            println!("   {altered} altered traces and {mutants} mutants were rejected");
             return Ok(());
         }
     }
@@ -140,7 +143,7 @@ fn reported(printed: &str, label: &str) -> impl Iterator<Item = String> {
 struct Run {
     name: String,
     seed: u64,
-    has_bug: bool,
+    has_mutant: bool,
     /// Whether the simulator has found a violation. The trace ends there.
     has_failed: bool,
     /// What the simulator has printed, including its coverage marks.
@@ -155,7 +158,7 @@ impl Run {
     }
 
     fn in_tla(&self) -> String {
-        let correct = if self.has_bug { "FALSE" } else { "TRUE" };
+        let correct = if self.has_mutant { "FALSE" } else { "TRUE" };
         let Run { name, trace, .. } = self;
         format!("[name |-> \"{name}\", correct |-> {correct}, lines |->\n{trace}]")
     }
@@ -182,13 +185,13 @@ impl<'a> Batch<'a> {
         format!("--seed {seed} --nodes {} {SETUP}", self.nodes)
     }
 
-    fn simulate(&self, seed: u64, bug: Option<&str>) -> Result<Run> {
+    fn simulate(&self, seed: u64, mutant: Option<&str>) -> Result<Run> {
         let file = self.folder.join("trace.txt");
         let output = Command::new(self.simulator)
             .args(self.options(seed).split(' '))
             .arg("--tla")
             .arg(&file)
-            .env(bugs::SWITCH, bug.unwrap_or_default())
+            .env(mutants::SWITCH, mutant.unwrap_or_default())
             .output()
             .context("cannot run the simulator")?;
         ensure!(
@@ -199,9 +202,12 @@ impl<'a> Batch<'a> {
         );
 
         Ok(Run {
-            name: bug.map_or_else(|| format!("seed {seed}"), |bug| format!("bug {bug}")),
+            name: mutant.map_or_else(
+                || format!("seed {seed}"),
+                |mutant| format!("mutant {mutant}"),
+            ),
             seed,
-            has_bug: bug.is_some(),
+            has_mutant: mutant.is_some(),
             has_failed: !output.status.success(),
             summary: String::from_utf8_lossy(&output.stdout).into_owned(),
             trace: fs::read_to_string(&file).context("cannot read the trace")?,
@@ -212,21 +218,21 @@ impl<'a> Batch<'a> {
     fn find(
         &self,
         seeds: &mut Range<u64>,
-        bug: Option<&str>,
+        mutant: Option<&str>,
         is_wanted: fn(&Run) -> bool,
     ) -> Result<Run> {
         for seed in seeds {
-            let run = self.simulate(seed, bug)?;
+            let run = self.simulate(seed, mutant)?;
             if is_wanted(&run) {
                 return Ok(run);
             }
         }
 
-        let what = bug.unwrap_or("an installed snapshot and a joint membership");
+        let what = mutant.unwrap_or("an installed snapshot and a joint membership");
         bail!("too few seeds in {SEARCHED:?} show {what}")
     }
 
-    /// Replays runs with the module `Trace` or `Altered`. Those without a bug must be accepted.
+    /// Replays runs with the module `Trace` or `Altered`. Those without a mutant must be accepted.
     /// Returns what TLC has printed.
     fn replay(&self, tlc: &Tlc, module: &str, runs: &[Run]) -> Result<String> {
         let all: Vec<_> = runs.iter().map(Run::in_tla).collect();
@@ -255,7 +261,7 @@ impl<'a> Batch<'a> {
 
         for Run {
             name, seed, trace, ..
-        } in runs.iter().filter(|run| !run.has_bug)
+        } in runs.iter().filter(|run| !run.has_mutant)
         {
             let why: Vec<_> = reported(&printed, name).collect();
             ensure!(

@@ -2,16 +2,16 @@
 
 use anyhow::Result;
 
-use crate::year::cluster::Cluster;
-use crate::year::programs::backups::Backup;
-use crate::year::programs::writers::Writers;
-use crate::year::store::{self, clients::Clients};
+use crate::soak::cluster::Cluster;
+use crate::soak::programs::backups::Backup;
+use crate::soak::programs::writers::Writers;
+use crate::soak::store::{self, clients::Clients};
 
 #[derive(Clone, Copy)]
 pub(super) enum Load<'a> {
     /// Writes, watches, leases and locks of the store, through raft-cli and the etcd API.
     Store(&'a Clients),
-    /// Writes and reads of `xtask/notes`, with a `State` or with SQLite.
+    /// Writes and reads of `xtask/soak-app`, with a `State` or with SQLite.
     Notes(&'a Writers),
 }
 

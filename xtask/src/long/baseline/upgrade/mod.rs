@@ -1,6 +1,6 @@
 //! Rolling upgrades from the baseline: of the store, of a `State` and of SQLite.
 //!
-//! The cluster and its clients come from [`crate::year`]. So the nodes use TLS, and the check fails
+//! The cluster and its clients come from [`crate::soak`]. So the nodes use TLS, and the check fails
 //! if a node raises an alarm, repairs a file or logs an error. `schedule` has the steps of an
 //! upgrade, and `transcript` runs the commands of raft-cli.
 
@@ -16,21 +16,24 @@ use fastrand::Rng;
 
 use self::load::Load;
 use crate::cargo::{self, Binaries};
+use crate::soak::cluster::Cluster;
+use crate::soak::in_folder;
+use crate::soak::programs::{self, Kind};
+use crate::soak::store::{clients, users};
 use crate::writers::Writers;
-use crate::year::cluster::Cluster;
-use crate::year::in_folder;
-use crate::year::programs::{self, Kind};
-use crate::year::store::{clients, users};
 
 /// Naming a test gives the binaries all features, and the same libraries as `cargo test`.
-const BUILD: [&str; 6] = [
+const BUILD: [&str; 5] = [
     "build",
     "--locked",
     "--profile=test",
     "--bin=raft-kv",
-    "--bin=xtask-notes",
     "--test=raft-cli",
 ];
+
+/// The binary of `xtask/soak-app`, and its name in the baseline.
+const APP: &str = "xtask-soak-app";
+const APP_OF_BASELINE: &str = "xtask-notes";
 
 /// With these limits, the store soon has checkpoints, data files and history files.
 const STORE_SETTINGS: [&str; 4] = [
@@ -40,7 +43,7 @@ const STORE_SETTINGS: [&str; 4] = [
     "--history-max=63MiB",
 ];
 
-/// The application `xtask/notes` keeps these types and this schema. Only our libraries change.
+/// The application `xtask/soak-app` keeps these types and this schema. Only our libraries change.
 const NOTES_RELEASE: u8 = 4;
 
 /// The binaries of one commit. Each server comes with raft-cli.
@@ -51,14 +54,15 @@ struct Build {
 
 impl Build {
     /// Runs cargo, and keeps the binaries in a folder with this name.
-    fn run(command: &mut Command, name: &str) -> Result<Build> {
+    fn run(command: &mut Command, app: &str, name: &str) -> Result<Build> {
+        command.args(["--bin", app]);
         let [server, client, built_notes] =
-            cargo::executables(command, ["raft-kv", "raft-cli", "xtask-notes"])?;
+            cargo::executables(command, ["raft-kv", "raft-cli", app])?;
 
         let folder = crate::long::folder().join("programs").join(name);
         let store = Binaries { server, client }.kept_in(&folder)?;
         let notes = Binaries {
-            server: folder.join("xtask-notes"),
+            server: folder.join(APP),
             client: store.client.clone(),
         };
         cargo::keep(&built_notes, &notes.server)?;
@@ -69,8 +73,12 @@ impl Build {
 pub(crate) fn check(seed: u64) -> Result<()> {
     // The baseline comes first, so that cargo's folder has the binaries of this source in the end.
     let mut baseline = super::cargo_command(&BUILD, &cargo::workspace_root().join("target"));
-    let old = Build::run(baseline.env("CARGO_INCREMENTAL", "0"), "old")?;
-    let new = Build::run(&mut cargo::command(&BUILD), "new")?;
+    let old = Build::run(
+        baseline.env("CARGO_INCREMENTAL", "0"),
+        APP_OF_BASELINE,
+        "old",
+    )?;
+    let new = Build::run(&mut cargo::command(&BUILD), APP, "new")?;
     transcript::check_complete(&old.store.client)?;
 
     println!("\nUpgrade the store");

@@ -6,10 +6,10 @@ use self::Release::{New, Old};
 use super::load::Load;
 use super::transcript::{self, Session};
 use crate::cargo::Binaries;
-use crate::year::cluster::Cluster;
-use crate::year::logs::SNAPSHOT_INSTALLED;
-use crate::year::store::protocol::number;
-use crate::year::wait_until;
+use crate::soak::cluster::Cluster;
+use crate::soak::logs::SNAPSHOT_INSTALLED;
+use crate::soak::store::protocol::number;
+use crate::soak::wait_until;
 
 /// The node that [`transcript::MEMBERS`] adds and removes.
 const JOINING: u8 = 4;

@@ -19,7 +19,7 @@ use xtask_process::{Process, hermetic_command};
 
 use crate::abort::{self, WAIT_TIMEOUT};
 use crate::local::Client;
-use crate::year::cluster::Cluster;
+use crate::soak::cluster::Cluster;
 
 pub(super) const ACCESS: &str = include_str!("transcripts/access.txt");
 pub(super) const BACKUPS: &str = include_str!("transcripts/backups.txt");

@@ -1,0 +1,58 @@
+//! Checks the mutants that an ordinary test has to find. This compiles the tests a second time, so CI
+//! leaves it to `cargo xtask long`.
+
+use std::collections::BTreeSet;
+use std::path::Path;
+
+use anyhow::{Context, Result, ensure};
+
+use super::copy::{self, SWITCH};
+use super::list::{self, Mutant};
+use crate::cargo;
+
+/// Checks each of these mutants that names a test.
+pub(super) fn check(root: &Path, mutants: &[Mutant]) -> Result<()> {
+    let copy = copy::prepare(root, &list::read(root)?)?;
+
+    let mut tried = BTreeSet::new();
+    let mut missed = Vec::new();
+    for mutant in mutants {
+        let Some(test) = &mutant.test else { continue };
+        if tried.insert(test) {
+            let fails = fails(&copy, test, "")?;
+            ensure!(!fails, "`cargo test {test}` fails without a mutant");
+        }
+
+        if fails(&copy, test, &mutant.name)? {
+            println!("{:<26} cargo test {test}", mutant.name);
+        } else {
+            missed.push(format!(
+                "{}: {}: `cargo test {test}` does not find this mutant: {}",
+                mutant.listed_in, mutant.name, mutant.mistake
+            ));
+        }
+    }
+
+    ensure!(missed.is_empty(), "{}", missed.join("\n"));
+    Ok(())
+}
+
+/// Returns whether a test fails in the copy. `active` is the name of a mutant, or empty.
+fn fails(copy: &Path, test: &str, active: &str) -> Result<bool> {
+    let output = cargo::command(&["test", "--target-dir"])
+        // In the usual directory, binaries with mutants would replace the real ones.
+        .arg(copy.with_file_name("mutants-tests"))
+        .args(test.split_whitespace())
+        .args(["--", "--include-ignored"])
+        .current_dir(copy)
+        .env(SWITCH, active)
+        .output()
+        .context("cannot run cargo")?;
+
+    ensure!(
+        String::from_utf8_lossy(&output.stdout).contains("test result: "),
+        "`cargo test {test}` has no result: {}",
+        String::from_utf8_lossy(&output.stderr).trim_end()
+    );
+    Ok(!output.status.success())
+}

@@ -1,0 +1,404 @@
+//! The list of mutants: reads it, and puts the mutants into the source.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs;
+use std::ops::Range;
+use std::path::Path;
+
+use anyhow::{Context, Result, bail};
+use serde::Deserialize;
+use toml::Spanned;
+
+/// Contains the list, one file for each part of the source.
+pub(super) const FOLDER: &str = "raft-kv/sim/mutants";
+
+/// A mutant.
+pub(super) struct Mutant {
+    pub(super) name: String,
+    /// The file of the list that contains it, from the root of the workspace.
+    pub(super) listed_in: String,
+    pub(super) mistake: String,
+    edits: Vec<Edit>,
+    /// The seed with which the simulator finds it.
+    pub(super) seed: Option<Spanned<u64>>,
+    /// Whether the simulator needs `--database` for that.
+    pub(super) database: bool,
+    /// The name of the state space search that finds it.
+    pub(super) search: Option<String>,
+    /// Another mutant that has to be active in the search.
+    pub(super) besides: Option<String>,
+    /// The arguments of `cargo test` for a test that finds it.
+    pub(super) test: Option<String>,
+}
+
+/// A place that a mutant changes.
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Edit {
+    file: String,
+    right: String,
+    wrong: String,
+}
+
+/// An entry of the list as it is written.
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Entry {
+    /// What the mutant does wrong.
+    mistake: String,
+    /// The source file that it changes.
+    file: String,
+    /// The code that it replaces: an expression, or complete statements that declare no variable
+    /// for later code. It must occur exactly once in the file; white space and comments are
+    /// ignored. Several mutants can replace the same code.
+    right: String,
+    /// The code that replaces it.
+    wrong: String,
+    /// More places that the mutant changes.
+    #[serde(default)]
+    also: Vec<Edit>,
+    /// The seed with which the simulator finds the mutant.
+    seed: Option<Spanned<u64>>,
+    /// Whether the simulator runs a database instead of the key-value store.
+    #[serde(default)]
+    database: bool,
+    /// The name of the search in `raft-core/search/src/staged.rs` that finds the mutant.
+    search: Option<String>,
+    /// Another mutant that must be active in the search, because this one does no harm alone.
+    besides: Option<String>,
+    /// The arguments of `cargo test` for a test that finds the mutant, if neither the simulator nor a
+    /// search can. The mutant is active only in the test's own process.
+    test: Option<String>,
+}
+
+impl Mutant {
+    fn new(name: String, listed_in: &str, entry: Entry) -> Self {
+        let mut edits = entry.also;
+        edits.push(Edit {
+            file: entry.file,
+            right: entry.right,
+            wrong: entry.wrong,
+        });
+
+        Self {
+            name,
+            listed_in: listed_in.to_owned(),
+            mistake: entry.mistake,
+            edits,
+            seed: entry.seed,
+            database: entry.database,
+            search: entry.search,
+            besides: entry.besides,
+            test: entry.test,
+        }
+    }
+
+    /// Whether the mutant changes the library of this package.
+    pub(super) fn changes(&self, package: &str) -> bool {
+        let library = format!("{package}/src/");
+        self.edits
+            .iter()
+            .any(|edit| edit.file.starts_with(&library))
+    }
+}
+
+/// Code that a mutant replaces.
+struct Patch<'a> {
+    mutant: &'a str,
+    /// Where the right code is in its file, in bytes.
+    at: Range<usize>,
+    wrong: &'a str,
+}
+
+/// Reads the whole list, sorted by file and name.
+pub(super) fn read(root: &Path) -> Result<Vec<Mutant>> {
+    let folder = root.join(FOLDER);
+    let unreadable = || format!("cannot list {}", folder.display());
+
+    let mut files = Vec::new();
+    for entry in fs::read_dir(&folder).with_context(unreadable)? {
+        files.push(entry.with_context(unreadable)?.file_name());
+    }
+    // The order of a directory differs between machines.
+    files.sort();
+
+    let mut mutants: Vec<Mutant> = Vec::new();
+    for file in files {
+        let listed_in = format!("{FOLDER}/{}", file.to_string_lossy());
+        let text = fs::read_to_string(root.join(&listed_in))
+            .with_context(|| format!("cannot read {listed_in}"))?;
+        let listed: BTreeMap<String, Entry> =
+            toml::from_str(&text).with_context(|| format!("cannot read {listed_in}"))?;
+
+        for (name, entry) in listed {
+            if let Some(other) = mutants.iter().find(|mutant| mutant.name == name) {
+                bail!(
+                    "{listed_in}: {} also has a mutant named {name}",
+                    other.listed_in
+                );
+            }
+            if entry.seed.is_none() && entry.search.is_none() && entry.test.is_none() {
+                bail!("{listed_in}: {name} needs a `seed`, a `search` or a `test` that finds it");
+            }
+
+            mutants.push(Mutant::new(name, &listed_in, entry));
+        }
+    }
+
+    Ok(mutants)
+}
+
+/// Returns the names of all mutants.
+pub(crate) fn names(root: &Path) -> Result<BTreeSet<String>> {
+    Ok(read(root)?.into_iter().map(|mutant| mutant.name).collect())
+}
+
+/// Returns a line for each mutant that no longer fits the source.
+pub(crate) fn faults(root: &Path) -> Result<Vec<String>> {
+    Ok(planted(root, &read(root)?)?.1)
+}
+
+/// Returns the changed files with all mutants in them, each behind its switch, and a line for each mutant
+/// that no longer fits the source.
+pub(super) fn planted(
+    root: &Path,
+    mutants: &[Mutant],
+) -> Result<(BTreeMap<String, String>, Vec<String>)> {
+    let mut edits: BTreeMap<&str, Vec<(&Mutant, &str, &str)>> = BTreeMap::new();
+    for mutant in mutants {
+        for Edit { file, right, wrong } in &mutant.edits {
+            edits.entry(file).or_default().push((mutant, right, wrong));
+        }
+    }
+
+    let mut files = BTreeMap::new();
+    let mut faults = Vec::new();
+    for (file, edits) in edits {
+        // A missing file contains no `right` code, which is reported below.
+        let text = fs::read_to_string(root.join(file)).unwrap_or_default();
+        let code = Code::of(&text);
+
+        let mut places = Vec::new();
+        for (mutant, right, wrong) in edits {
+            match code.find(right) {
+                Ok(at) => places.push(Patch {
+                    mutant: &mutant.name,
+                    at,
+                    wrong,
+                }),
+                Err(count) => faults.push(format!(
+                    "{}: {}: {file} contains the `right` code {count} times, not once: {}",
+                    mutant.listed_in,
+                    mutant.name,
+                    right.trim()
+                )),
+            }
+        }
+
+        match with_switches(&text, places) {
+            Ok(text) => drop(files.insert(file.to_owned(), text)),
+            Err(fault) => faults.push(format!("{FOLDER}: {file}: {fault}")),
+        }
+    }
+
+    Ok((files, faults))
+}
+
+/// Replaces the code at each place by a choice between the wrong code and the right one.
+fn with_switches(text: &str, mut places: Vec<Patch<'_>>) -> Result<String, String> {
+    places.sort_by_key(|place| (place.at.start, place.at.end));
+
+    let mut changed = String::new();
+    let mut done = 0;
+    for same in places.chunk_by(|a, b| a.at == b.at) {
+        let Some(Patch { mutant, at, .. }) = same.first() else {
+            continue;
+        };
+        let (Some(before), Some(right)) = (text.get(done..at.start), text.get(at.clone())) else {
+            return Err(format!(
+                "the `right` code of {mutant} overlaps with that of another mutant; make both the same"
+            ));
+        };
+
+        // Statements must not be in parentheses. An expression needs them: `a && if b {c} else {d}
+        // == e`.
+        let is_expression = !right.ends_with([';', '}']);
+        changed.push_str(before);
+        changed.push_str(if is_expression { "(" } else { "" });
+
+        for place in same {
+            let wrong = place.wrong.trim();
+            changed.push_str(&format!(
+                "if *crate::mutants::{} {{ {wrong} }} else ",
+                place.mutant
+            ));
+        }
+
+        changed.push_str(&format!("{{ {right} }}"));
+        changed.push_str(if is_expression { ")" } else { "" });
+        done = at.end;
+    }
+
+    changed.push_str(text.get(done..).unwrap_or_default());
+    Ok(changed)
+}
+
+/// Source code without white space, line comments and trailing commas. Neither a formatter nor a
+/// new comment changes it.
+struct Code {
+    text: String,
+    /// For each byte of the text, its position in the source.
+    positions: Vec<usize>,
+}
+
+impl Code {
+    fn of(source: &str) -> Self {
+        let mut code = Self {
+            text: String::new(),
+            positions: Vec::new(),
+        };
+
+        let mut start = 0;
+        for line in source.split_inclusive('\n') {
+            let before_comment = line.split("//").next().unwrap_or_default();
+            for (at, shown) in before_comment.char_indices() {
+                if shown.is_whitespace() {
+                    continue;
+                }
+
+                // rustfmt adds this comma when it breaks a list into lines.
+                if matches!(shown, ')' | ']' | '}') && code.text.ends_with(',') {
+                    code.text.pop();
+                    code.positions.pop();
+                }
+
+                code.text.push(shown);
+                code.positions.extend((start + at..).take(shown.len_utf8()));
+            }
+            start += line.len();
+        }
+
+        code
+    }
+
+    /// Finds code that must occur exactly once. Returns its place in the source, or how often it
+    /// occurs.
+    fn find(&self, wanted: &str) -> Result<Range<usize>, usize> {
+        let wanted = Self::of(wanted).text;
+        let mut found = self.text.match_indices(&wanted);
+        let place = found.next().and_then(|(at, _)| {
+            let positions = self.positions.get(at..at + wanted.len())?;
+            Some(*positions.first()?..positions.last()? + 1)
+        });
+
+        match (place, found.count()) {
+            (Some(place), 0) => Ok(place),
+            (Some(_), others) => Err(1 + others),
+            (None, _) => Err(0),
+        }
+    }
+}
+
+/// Writes the new seeds of these mutants into the list.
+pub(super) fn write_seeds(root: &Path, seeds: &BTreeMap<&str, u64>) -> Result<()> {
+    // The list may have changed since the mutants were built.
+    let mutants = read(root)?;
+    let mut changed: Vec<_> = mutants
+        .iter()
+        .filter_map(|mutant| {
+            Some((
+                mutant,
+                mutant.seed.as_ref()?,
+                seeds.get(mutant.name.as_str())?,
+            ))
+        })
+        .collect();
+    // From the end of each file on, so that a new seed does not move the places of the others.
+    changed.sort_by_key(|(_, old, _)| Reverse(old.span().start));
+
+    for (mutant, old, new) in changed {
+        let path = root.join(&mutant.listed_in);
+        let failed = || format!("cannot change {}", mutant.listed_in);
+        let mut text = fs::read_to_string(&path).with_context(failed)?;
+        text.replace_range(old.span(), &new.to_string());
+        fs::write(&path, text).with_context(failed)?;
+    }
+
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn changed(text: &str, edits: &[(&str, &str, &str)]) -> Result<String, String> {
+        let code = Code::of(text);
+        let places = edits.iter().map(|&(mutant, right, wrong)| Patch {
+            mutant,
+            at: code.find(right).expect("it occurs once"),
+            wrong,
+        });
+        with_switches(text, places.collect())
+    }
+
+    #[test]
+    fn code_is_found_whatever_its_layout_and_comments() {
+        let text = "let a = call(\n    one, // why\n    two,\n);\n";
+        let at = Code::of(text).find("call(one, two)").expect("found");
+        assert_eq!(&text[at], "call(\n    one, // why\n    two,\n)");
+    }
+
+    #[test]
+    fn code_that_is_missing_or_repeated_is_counted() {
+        let code = Code::of("a + b; a + b;");
+        assert_eq!(code.find("a+b"), Err(2));
+        assert_eq!(code.find("a - b"), Err(0));
+        assert_eq!(code.find(""), Err(0));
+    }
+
+    #[test]
+    fn an_expression_is_chosen_in_parentheses_and_a_statement_without() {
+        let text = "if n / 2 + 1 > m { done(); }";
+        let edits = [("Half", "n / 2 + 1", "n / 2"), ("Never", "done();", "")];
+        let expected = "if (if *crate::mutants::Half { n / 2 } else { n / 2 + 1 }) > m \
+                        { if *crate::mutants::Never {  } else { done(); } }";
+        assert_eq!(changed(text, &edits).as_deref(), Ok(expected));
+    }
+
+    #[test]
+    fn two_mutants_can_change_the_same_code() {
+        let edits = [("A", "x", "1"), ("B", "x", "2")];
+        let expected = "(if *crate::mutants::A { 1 } else if *crate::mutants::B { 2 } else { x })";
+        assert_eq!(changed("x", &edits).as_deref(), Ok(expected));
+    }
+
+    #[test]
+    fn mutants_that_overlap_are_refused() {
+        let edits = [("A", "x + y", "1"), ("B", "y + z", "2")];
+        let fault = changed("x + y + z", &edits).expect_err("they overlap");
+        assert!(fault.contains('B'), "{fault}");
+    }
+
+    #[test]
+    fn new_seeds_replace_the_old_ones_whatever_their_order_and_length() {
+        let root = tempfile::tempdir().unwrap();
+        let file = root.path().join(FOLDER).join("some.toml");
+        fs::create_dir_all(file.parent().unwrap()).unwrap();
+        let entry = |name: &str, seed: u64| {
+            let place = "mistake = \"m\"\nfile = \"f\"\nright = \"r\"\nwrong = \"w\"";
+            format!("[{name}]\n{place}\nseed = {seed}\n")
+        };
+
+        fs::write(&file, entry("B", 2) + &entry("A", 3) + &entry("C", 456)).unwrap();
+
+        write_seeds(
+            root.path(),
+            &BTreeMap::from([("A", 10), ("B", 200), ("C", 7)]),
+        )
+        .unwrap();
+
+        let expected = entry("B", 200) + &entry("A", 10) + &entry("C", 7);
+        assert_eq!(fs::read_to_string(&file).unwrap(), expected);
+    }
+}

@@ -1,0 +1,251 @@
+//! `cargo xtask mutants`: checks that the tests find the mutants in `raft-kv/sim/mutants/`.
+//!
+//! A copy of the source contains all mutants, each behind a switch. For each mutant, the simulator, the
+//! state space search or a test runs in a process of its own, with only this mutant active.
+
+mod by_test;
+mod copy;
+mod list;
+
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::process::Command;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Instant;
+
+use anyhow::{Context, Result, bail, ensure};
+use clap::Args;
+
+use self::list::Mutant;
+use crate::cargo;
+use crate::sim::Programs;
+
+pub(crate) use self::copy::{SWITCH, copy_source};
+pub(crate) use self::list::{faults, names};
+
+/// How many other seeds to try if the one in the list no longer finds a mutant, and how many variants
+/// of that one.
+const SEEDS: u64 = 500;
+
+/// In the simulator, seeds that differ by a multiple of this have the same setup and faults.
+const VARIANT: u64 = 1_000_000_000;
+
+/// Run the mutation tests: check that the tests find every mutant
+///
+/// raft-kv/sim/mutants/ lists the mutants. The simulator runs each with the seed in the list, or with
+/// other seeds if that one no longer finds the mutant.
+#[derive(Args)]
+pub struct Arguments {
+    /// Mutants to check [default: all]
+    #[arg(value_name = "NAME")]
+    names: Vec<String>,
+    /// Write new seeds into the list
+    #[arg(long)]
+    write: bool,
+    /// Run the simulator with one mutant and these options, such as `--seed 12`
+    #[arg(last = true, value_name = "OPTION")]
+    simulator: Vec<String>,
+}
+
+/// Checks the chosen mutants, or shows a run with one mutant.
+///
+/// # Errors
+/// A mutant no longer fits the source, the copy cannot be built, or a mutant is not found.
+pub fn run(arguments: &Arguments) -> Result<()> {
+    let root = cargo::workspace_root();
+    let mut mutants = list::read(&root)?;
+    let names = &arguments.names;
+    for name in names {
+        let listed = mutants.iter().any(|mutant| mutant.name == *name);
+        ensure!(listed, "{} lists no mutant named {name}", list::FOLDER);
+    }
+
+    let programs = copy::build(&root, &mutants)?;
+    if !arguments.simulator.is_empty() {
+        return show(&programs, names, &arguments.simulator);
+    }
+
+    mutants.retain(|mutant| names.is_empty() || names.contains(&mutant.name));
+    check(&root, &programs, &mutants, arguments.write)?;
+    by_test::check(&root, &mutants)
+}
+
+/// Checks the mutants that CI leaves out.
+pub(crate) fn long() -> Result<()> {
+    let root = cargo::workspace_root();
+    by_test::check(&root, &list::read(&root)?)
+}
+
+/// Builds the programs with all mutants. None is active unless the environment names it.
+pub(crate) fn programs() -> Result<Programs> {
+    let root = cargo::workspace_root();
+    copy::build(&root, &list::read(&root)?)
+}
+
+/// Checks the mutants that the simulator or a search has to find.
+pub(crate) fn ci() -> Result<()> {
+    let root = cargo::workspace_root();
+    let mutants = list::read(&root)?;
+    check(&root, &copy::build(&root, &mutants)?, &mutants, false)
+}
+
+/// Runs the simulator with these options and one mutant.
+fn show(programs: &Programs, names: &[String], options: &[String]) -> Result<()> {
+    let [name] = names else {
+        bail!("name one mutant before `--`");
+    };
+
+    let status = Command::new(&programs.simulator)
+        .args(options)
+        .env(SWITCH, name)
+        .status()
+        .context("cannot run the simulator")?;
+    println!("the simulator ended with {status}");
+    Ok(())
+}
+
+/// Checks the mutants that name a seed or a search, on all cores.
+fn check(root: &Path, programs: &Programs, mutants: &[Mutant], write: bool) -> Result<()> {
+    let begun = Instant::now();
+    let is_wanted = |mutant: &&Mutant| mutant.seed.is_some() || mutant.search.is_some();
+    let mutants: Vec<&Mutant> = mutants.iter().filter(is_wanted).collect();
+
+    // Some mutants take much longer than others, so each worker takes the next one when it is free.
+    let next = AtomicUsize::new(0);
+    let work = || {
+        let mut checked = Vec::new();
+        while let Some(mutant) = mutants.get(next.fetch_add(1, Ordering::Relaxed)) {
+            checked.push((mutant, find(programs, mutant, write)));
+        }
+        checked
+    };
+
+    let cores = std::thread::available_parallelism().map_or(1, usize::from);
+    let checked = std::thread::scope(|scope| {
+        let workers: Vec<_> = (0..cores).map(|_| scope.spawn(work)).collect();
+        let mut checked = Vec::new();
+        for worker in workers {
+            checked.extend(worker.join().expect("a worker does not panic"));
+        }
+        checked
+    });
+
+    let mut missed = Vec::new();
+    let mut seeds = BTreeMap::new();
+    for (mutant, outcome) in checked {
+        match outcome {
+            Ok(seed) => seeds.extend(seed.map(|seed| (mutant.name.as_str(), seed))),
+            Err(error) => missed.push(format!("{}: {}: {error:#}", mutant.listed_in, mutant.name)),
+        }
+    }
+
+    if write {
+        list::write_seeds(root, &seeds)?;
+    } else if !seeds.is_empty() {
+        println!(
+            "these mutants have other seeds now; `cargo xtask mutants --write` updates the list:"
+        );
+    }
+    for (name, seed) in &seeds {
+        println!("   {name}: seed = {seed}");
+    }
+
+    ensure!(missed.is_empty(), "{}", missed.join("\n"));
+    let count = mutants.len();
+    let seconds = begun.elapsed().as_secs();
+    println!("the simulator and the search found their {count} mutants in {seconds} s");
+    Ok(())
+}
+
+/// Looks for a mutant in each way that the list names. Returns a seed that finds the mutant if the one in
+/// the list does not. With `write`, the seed in the list must pass without the mutant too.
+fn find(programs: &Programs, mutant: &Mutant, write: bool) -> Result<Option<u64>> {
+    if let Some(search) = &mutant.search {
+        let why = search_with(programs, mutant, search)?;
+        println!("{:<26} search `{search}`: {why}", mutant.name);
+    }
+
+    let Some(known) = &mutant.seed else {
+        return Ok(None);
+    };
+    let known = *known.get_ref();
+
+    // Any change of the code can make a seed miss its mutant, while another one finds it. For a rare
+    // mutant, a variant of the old seed is about ten times as likely to do so as any other seed.
+    let others = (1..=SEEDS).flat_map(|nth| [nth, known % VARIANT + nth * VARIANT]);
+    for seed in std::iter::once(known).chain(others) {
+        if let Some(why) = simulate_with(programs, mutant, &mutant.name, seed)? {
+            // The seeds in the list were checked when they were written.
+            if (write || seed != known)
+                && let Some(why) = simulate_with(programs, mutant, "", seed)?
+            {
+                bail!("seed {seed} fails without this mutant too: {why}");
+            }
+            println!("{:<26} seed {seed}: {why}", mutant.name);
+            return Ok((seed != known).then_some(seed));
+        }
+    }
+    bail!(
+        "no seed up to {} finds this mutant: {}",
+        SEEDS,
+        mutant.mistake
+    )
+}
+
+/// Runs a state space search with a mutant, and returns what the search found.
+fn search_with(programs: &Programs, mutant: &Mutant, search: &str) -> Result<String> {
+    let run = |active: &str| {
+        let mut command = Command::new(&programs.search);
+        command.args(["--staged", search]).env(SWITCH, active);
+        found_by(&mut command, "BROKEN: ")
+    };
+
+    let mut active = mutant.name.clone();
+    // Only both mutants together may break a property.
+    if let Some(other) = &mutant.besides {
+        let found = run(other)?;
+        ensure!(found.is_none(), "the search `{search}` finds {other} alone");
+        active = format!("{active},{other}");
+    }
+
+    let found = run(&active)?;
+    found.with_context(|| {
+        format!(
+            "the search `{search}` does not find this mutant: {}",
+            mutant.mistake
+        )
+    })
+}
+
+/// Simulates a cluster of the kind that a mutant needs, and returns what the simulator found. `active`
+/// is the name of that mutant, or empty.
+fn simulate_with(
+    programs: &Programs,
+    mutant: &Mutant,
+    active: &str,
+    seed: u64,
+) -> Result<Option<String>> {
+    let mut command = Command::new(&programs.simulator);
+    command.args(["--seed", &seed.to_string(), "--last", "0"]);
+    if mutant.database {
+        command.arg("--database");
+    }
+    found_by(command.env(SWITCH, active), " violates ")
+}
+
+/// Runs a program that ends with status 1 when it finds something, and returns what the first line
+/// with `mark` says after it.
+fn found_by(command: &mut Command, mark: &str) -> Result<Option<String>> {
+    let output = command.output().context("cannot run the test")?;
+    let printed = String::from_utf8_lossy(&output.stdout);
+    let mut found = printed.lines().filter_map(|line| line.split_once(mark));
+    match (output.status.code(), found.next()) {
+        (Some(0), _) => Ok(None),
+        (Some(1), Some((_, why))) => Ok(Some(why.chars().take(80).collect())),
+        _ => bail!(
+            "the test ended with {}: {}",
+            output.status,
+            String::from_utf8_lossy(&output.stderr).trim_end()
+        ),
+    }
+}

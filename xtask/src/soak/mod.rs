@@ -1,0 +1,119 @@
+//! `cargo xtask soak`: a cluster of real processes grows old, with the events of a year in an hour.
+//!
+//! `store` has the clients and the schedule for the key-value store. The other modules know no keys:
+//! `cluster` runs the nodes, `faults`, `damage` and `members` are what happens to them, and
+//! `monitor` watches their `alarms` and their `growth`.
+//!
+//! `programs` is the shorter form for a `State` and for SQLite.
+//!
+//! The first failure of any thread ends the run, and its files stay.
+
+mod alarms;
+mod cases;
+mod certificates;
+mod chart;
+pub(crate) mod cluster;
+mod damage;
+mod faults;
+mod growth;
+pub(crate) mod logs;
+mod members;
+mod monitor;
+pub mod programs;
+pub(crate) mod store;
+
+use std::path::{Path, PathBuf};
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use anyhow::{Context, Result};
+use clap::{Args, value_parser};
+
+use crate::abort;
+use crate::cargo::{self, Binaries};
+
+const DEFAULT_MINUTES: u64 = 60;
+
+/// Soak-test a cluster under clients, faults and maintenance; needs etcdctl
+///
+/// Check that nothing acknowledged is lost, that no two clients hold one lock, that no alarm is
+/// false, and that memory, descriptors, threads and disk stop growing.
+#[derive(Args)]
+pub struct Arguments {
+    /// Begin new rounds of events for this long; a short run cannot judge growth
+    #[arg(long, value_name = "N", default_value_t = DEFAULT_MINUTES, value_parser = value_parser!(u64).range(1..=10_000))]
+    minutes: u64,
+    /// Seed for the events and the clients; it cannot repeat their timing [default: random]
+    #[arg(long, value_name = "S")]
+    seed: Option<u64>,
+    /// Directory of raft-kv and raft-cli [default: build them]
+    #[arg(long, value_name = "DIR")]
+    programs: Option<PathBuf>,
+    /// Draw the resources of the nodes into this SVG file
+    #[arg(long, value_name = "FILE")]
+    chart: Option<PathBuf>,
+}
+
+/// Makes the run of the long checks.
+pub(crate) fn long(seed: u64) -> Result<()> {
+    run(&Arguments {
+        minutes: DEFAULT_MINUTES,
+        seed: Some(seed),
+        programs: None,
+        chart: Some(cargo::workspace_root().join("target/long/soak.svg")),
+    })
+}
+
+/// Makes a run, and prints its events and results.
+///
+/// # Errors
+/// If a guarantee is broken, the run proves too little, or a program is missing.
+pub fn run(arguments: &Arguments) -> Result<()> {
+    if let Some(file) = &arguments.chart {
+        // A wrong path must not waste a run.
+        chart::save(file, &[], "The first round has not ended.")?;
+    }
+
+    let binaries = match &arguments.programs {
+        Some(folder) => Binaries::in_folder(folder)?,
+        // Another build may replace the programs during the run.
+        None => {
+            let built = Binaries::build_shipped(true)?;
+            built.kept_in(&built.server.with_file_name("soak"))?
+        }
+    };
+    let seed = arguments.seed.unwrap_or_else(|| fastrand::u32(..).into());
+    let duration = Duration::from_secs(arguments.minutes * 60);
+
+    in_folder(seed, |folder| {
+        store::run(binaries, folder, seed, duration, arguments.chart.as_deref())
+    })
+}
+
+/// Gives a run a temporary folder, which stays if the run fails.
+pub(crate) fn in_folder(seed: u64, run: impl FnOnce(&Path) -> Result<()>) -> Result<()> {
+    abort::on_signals()?;
+    let folder = tempfile::Builder::new().prefix("soak-").tempdir()?;
+    println!("seed {seed}, in {}", folder.path().display());
+
+    let outcome = abort::on_error(run(folder.path()));
+    if outcome.is_err() && !abort::was_interrupted() {
+        eprintln!("the logs and the data are in {}", folder.keep().display());
+    }
+    outcome.with_context(|| format!("seed {seed}"))
+}
+
+/// Like [`abort::retry`], with longer pauses, because most attempts start a process.
+pub(crate) fn wait_until<T>(what: &str, mut ask: impl FnMut() -> Result<T>) -> Result<T> {
+    abort::retry(what, || {
+        let outcome = ask();
+        if outcome.is_err() {
+            abort::sleep(Duration::from_millis(300))?;
+        }
+        outcome
+    })
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
