@@ -21,9 +21,9 @@ pub struct Config {
     /// the most up-to-date log to be elected. The default is `None`, which means five election
     /// timeouts.
     ///
-    /// While a voter is down, each restart takes this much longer, unless the driver
-    /// [reports its silence](crate::Raft::report_silences). 0 turns the survey off, so that a single
-    /// rolled-back disk can lose committed entries.
+    /// While a voter is down, each restart takes this much longer, unless the driver [reports its
+    /// silence](crate::Raft::report_silences). 0 turns the survey off, so that a single rolled-back
+    /// disk can lose committed entries.
     pub survey_timeout_ticks: Option<u32>,
     /// The seed for election timeouts and request numbers. It is combined with the node's identity,
     /// so all nodes and all groups may use the same one. Outside of tests, draw it at random for
@@ -55,7 +55,7 @@ pub struct Config {
     /// [`ReadError::Busy`](crate::ReadError::Busy). The default is 65,536.
     pub reads_max: usize,
     /// A leader steps down if its disk makes no progress for this many ticks, unless no other voter
-    /// is better off. See [`Raft::set_disk_wait`](crate::Raft::set_disk_wait). The default is 200.
+    /// is healthier. See [`Raft::set_disk_wait`](crate::Raft::set_disk_wait). The default is 200.
     pub disk_stall_ticks: u32,
     /// When to take snapshots. The default is none: the log grows forever, and the driver needs no
     /// support for snapshots.
@@ -65,7 +65,7 @@ pub struct Config {
     pub state_machine: StateMachineKind,
 }
 
-/// What a crash does to the state machine. This decides when a node may apply an entry.
+/// Whether the state machine survives a crash. This decides when a node may apply an entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum StateMachineKind {
@@ -185,7 +185,7 @@ impl Config {
         }
     }
 
-    /// The survey timeout that is in force.
+    /// The survey timeout in ticks: the configured value, or five election timeouts.
     pub(crate) fn survey_ticks(&self) -> u64 {
         let default = 5 * u64::from(self.election_timeout_ticks);
         self.survey_timeout_ticks.map_or(default, u64::from)

@@ -1,4 +1,4 @@
-//! What the core asks its driver to do.
+//! Effects: the I/O tasks and events that the core hands to its driver.
 
 use crate::extensions::rollback::fork::Fork;
 use crate::log::entries::Entries;
@@ -77,7 +77,7 @@ pub enum Effect {
     /// if the transfer has failed.
     ///
     /// Open the file at once, because a newer snapshot may replace it. The envelope contains a
-    /// [`Message::SnapshotRequest`](crate::Message::SnapshotRequest).
+    /// [`Message::InstallSnapshot`](crate::Message::InstallSnapshot).
     ///
     /// With [snapshots on demand](crate#snapshots-on-demand), send the state after the last
     /// [`Effect::Apply`] and before the next one instead.
@@ -95,7 +95,7 @@ pub enum Effect {
         /// The last entry that may be removed.
         up_to: LogId,
     },
-    /// Answer this read from the state machine. The result is linearizable (thesis §6.4).
+    /// Serve this read from the state machine. The result is linearizable (thesis §6.4).
     ReadReady(ReadId),
     /// This read has failed. The client should retry it on the current leader.
     ReadFailed(ReadId),
@@ -108,7 +108,7 @@ pub enum Effect {
     /// Serve nothing more from the state machine. Record the fork durably, and do not start from
     /// this disk again. Keep its data, which may be the only copy of committed entries.
     Forked(Fork),
-    /// Something that an operator may want to know.
+    /// An informational event, which the driver may log or ignore.
     Event(Event),
 }
 
@@ -171,7 +171,7 @@ pub enum Outcome {
     Unknown,
 }
 
-/// Something that an operator may want to know. The driver does not have to react.
+/// An informational event for logs and metrics. The driver does not have to react.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum Event {
@@ -184,12 +184,12 @@ pub enum Event {
         /// The leader, if the node knows one.
         leader: Option<NodeId>,
     },
-    /// This node has denied a vote or a pre-vote. A candidate repeats its request in each election
-    /// timeout, so log each reason only once.
+    /// This node has rejected a vote or a pre-vote. A candidate repeats its request in each
+    /// election timeout, so log each reason only once.
     VoteRejected {
-        /// The node that has asked.
+        /// The node that has requested the vote.
         candidate: MemberId,
-        /// The first rule that the request has failed.
+        /// The first voting rule that the request has failed.
         reason: crate::VoteRejection,
     },
     /// The leader has stepped down, because no quorum responded for an election timeout
@@ -199,13 +199,13 @@ pub enum Event {
         /// The term in which this node was the leader.
         term: Term,
     },
-    /// The leader has stepped down, because a quorum responded to its heartbeats, but did not receive
-    /// its entries. See [`Raft::bulk_connection_lost`](crate::Raft::bulk_connection_lost).
+    /// The leader has stepped down, because a quorum responded to its heartbeats, but did not
+    /// receive its entries. See [`Raft::bulk_connection_lost`](crate::Raft::bulk_connection_lost).
     ReplicationStalled {
         /// The term in which this node was the leader.
         term: Term,
     },
-    /// The leader's disk holds up requests, and makes no progress.
+    /// The leader's disk has stalled: it blocks requests, and makes no progress.
     DiskStalled {
         /// The duration of the stall, in ticks.
         ticks: u64,
@@ -230,9 +230,9 @@ pub enum Event {
     /// A node has the id of a member, but another incarnation: it has lost its data directory, or
     /// uses a wrong one. Its votes and acknowledgements are ignored.
     PeerReplaced {
-        /// The member in the membership.
+        /// The member, with the incarnation that the membership lists.
         member: MemberId,
-        /// The node that has sent a message.
+        /// The sender, with the incarnation that it has now.
         now: MemberId,
     },
     /// A member no longer has entries that it had acknowledged, after corruption or a rollback. The
@@ -248,10 +248,10 @@ pub enum Event {
         /// The new [claim](HardState::claim) of this node.
         claim: LogId,
     },
-    /// A voter has not answered the [survey](crate#rollbacks) in time. If this node has forgotten
-    /// entries that only this voter has, they may be lost.
+    /// A voter has not responded to the [survey](crate#rollbacks) in time. If this node has
+    /// forgotten entries that only this voter has, they may be lost.
     VoterSilent {
-        /// The voter.
+        /// The voter that has not responded.
         member: MemberId,
     },
     /// The voter with the most up-to-date log in the [survey](crate#rollbacks) was not elected in
@@ -268,9 +268,9 @@ pub enum Event {
     },
     /// A peer has violated the protocol. Its message was ignored.
     ProtocolViolation {
-        /// The peer.
+        /// The peer that has sent the message.
         member: MemberId,
-        /// What was wrong.
+        /// Why the message was rejected.
         why: crate::error::Rejected,
     },
     /// The process was paused: a single tick reported more than two heartbeat intervals. Only one
@@ -287,9 +287,9 @@ pub enum Event {
     },
     /// A committed membership no longer contains this node. Reported once per boot.
     ///
-    /// The node does not campaign any more, but still answers others. Its process can be stopped at
-    /// any time. If it is the leader, wait for the next [`Event::RoleChanged`], because it
-    /// transfers leadership first.
+    /// The node does not campaign any more, but still responds to requests. Its process can be
+    /// stopped at any time. If it is the leader, wait for the next [`Event::RoleChanged`], because
+    /// it transfers leadership first.
     ///
     /// If the node's own log contains that membership, its role is [`RoleName::Learner`] from now
     /// on. Otherwise it has learned of its removal from other members, and its log may still list
@@ -308,7 +308,7 @@ pub enum Event {
     TransferAborted {
         /// The target of the transfer.
         to: MemberId,
-        /// The reason.
+        /// Why the transfer has failed.
         why: AbortReason,
     },
 }

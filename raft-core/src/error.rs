@@ -47,7 +47,7 @@ pub enum RecoverError {
     OtherOwner {
         /// The identity in the storage.
         stored: Identity,
-        /// The node that should start.
+        /// The identity of the node that is starting.
         given: Identity,
     },
     /// The boot number has not increased since the previous start, or is above [`Boot::MAX`].
@@ -59,7 +59,7 @@ pub enum RecoverError {
     },
     /// An entry does not have the next index, or has a lower term than the entry before it.
     OutOfOrder {
-        /// The entry.
+        /// The entry that is out of order.
         entry: LogId,
         /// The previous entry, or the end of the snapshot.
         after: LogId,
@@ -79,7 +79,7 @@ pub enum RecoverError {
     BadRuns {
         /// The start of the first wrong run. If a run is missing, the last index of the log.
         at: Index,
-        /// The start of the run before it. For the first run, the index of `base`.
+        /// The start of the run before the wrong one. For the first run, the index of `base`.
         before: Index,
     },
     /// The log contains an entry of a later term than the stored one.
@@ -91,7 +91,7 @@ pub enum RecoverError {
     },
     /// The commit index or the applied index is after the last entry of the log.
     BeyondLog {
-        /// The index.
+        /// The commit index or the applied index.
         index: Index,
         /// The last entry of the log.
         last: LogId,
@@ -101,7 +101,7 @@ pub enum RecoverError {
     BadSnapshot(LogId),
     /// The state machine needs entries that the log no longer contains.
     AppliedBehindLog {
-        /// The last entry that it has applied.
+        /// The last entry that the state machine has applied.
         applied: Index,
         /// The last compacted entry.
         base: LogId,
@@ -193,7 +193,7 @@ pub enum ChangeError {
     NoChange,
     /// The node id belongs to this member. To replace it, remove it in the same change.
     NodeTaken(MemberId),
-    /// This member does not exist.
+    /// The change names a member that does not exist.
     UnknownMember(MemberId),
     /// This node cannot become a voter yet, because its log may not contain the current membership.
     /// Add it as a learner first.
@@ -221,7 +221,8 @@ pub enum TransferError {
     NotAVoter(NodeId),
     /// The target [reaches no quorum](crate::Raft::report_silences), so it could not win.
     LacksQuorum(NodeId),
-    /// No other voter has answered within an election timeout, and reaches a quorum.
+    /// No suitable target exists: each other voter is silent for an election timeout, or reaches no
+    /// quorum.
     NoTarget,
     /// A transfer to another node is in progress.
     UnderWay {

@@ -10,7 +10,7 @@ use crate::raft::Raft;
 use crate::role::{Leadership, Role};
 use crate::types::{Index, LogId, MemberId, Term};
 
-/// The values at the last check, before the current input.
+/// The node's state at the last check, to compare with the state after the current input.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(crate) struct Checked {
     term: Term,
@@ -46,11 +46,13 @@ fn peers(raft: &Raft) -> Option<usize> {
     }
 }
 
-/// Checks everything. The cost does not depend on the length of the log.
+/// Checks all invariants, and remembers the state for the next check. The cost does not depend on
+/// the length of the log.
 pub(crate) fn check(raft: &mut Raft) {
     check_step(&raft.checked, raft);
 
-    // Field by field, because this runs after every input, and usually few of them have changed.
+    // Update field by field, because this runs after every input, and usually few fields have
+    // changed.
     if raft.checked.voted_for != raft.voted_for {
         raft.checked.voted_for = raft.voted_for;
     }
@@ -63,14 +65,14 @@ pub(crate) fn check(raft: &mut Raft) {
     raft.checked.peers = peers(raft);
 }
 
-/// Checks what [`Raft::applied`] can change.
+/// Checks the invariants that [`Raft::applied`] can affect.
 pub(crate) fn check_applied(raft: &mut Raft) {
     check_apply(&raft.checked, raft);
     debug_check(raft);
     raft.checked.applied = raft.apply.applied;
 }
 
-/// Checks what [`Raft::propose`] can change.
+/// Checks the invariants that [`Raft::propose`] can affect.
 pub(crate) fn check_proposed(raft: &mut Raft) {
     let last = raft.log.last();
 
@@ -86,7 +88,8 @@ pub(crate) fn check_proposed(raft: &mut Raft) {
     raft.checked.last = last;
 }
 
-/// Checks what [`Raft::next_effect`] can change. Usually it only hands out entries.
+/// Checks the invariants that [`Raft::next_effect`] can affect. That call usually only hands out
+/// entries to apply.
 pub(crate) fn check_made(raft: &mut Raft) {
     if is_as_checked(raft) {
         check_handed(raft);
@@ -96,7 +99,8 @@ pub(crate) fn check_made(raft: &mut Raft) {
     }
 }
 
-/// Checks what [`Raft::persisted`] can change. Usually it only makes entries durable.
+/// Checks the invariants that [`Raft::persisted`] can affect. That call usually only makes entries
+/// durable.
 pub(crate) fn check_persisted(raft: &mut Raft) {
     if !is_as_checked(raft) {
         check(raft);
@@ -154,7 +158,7 @@ fn check_step(before: &Checked, raft: &Raft) {
         raft.term
     );
     assert!(
-        // What is committed stays committed (State Machine Safety).
+        // The commit index never decreases (State Machine Safety).
         raft.commit >= before.commit,
         "the commit index fell from {} to {}",
         before.commit,
@@ -182,10 +186,10 @@ fn check_step(before: &Checked, raft: &Raft) {
     );
 
     assert!(
-        raft.claim
+        raft.claim()
             .is_none_or(|claim| claim > last && matches!(raft.role, Role::Follower)),
         "the claim {:?} has outlasted its log or its role",
-        raft.claim
+        raft.claim()
     );
     check_snapshots(raft);
 
@@ -202,20 +206,22 @@ fn check_step(before: &Checked, raft: &Raft) {
 
     let same_log = base == before.base && last == before.last;
     let same_membership = raft.memberships.current_at() == before.membership_at;
-    // These checks are slower, so they only run when something has changed.
+    // The membership check is slower, so it only runs when the log or the membership has changed.
     if !same_log || !same_membership {
         check_membership(raft);
     }
 
     match &raft.role {
         Role::Leader(leadership) => check_leader(before, raft, leadership, same_log),
-        Role::Follower => assert!(raft.leader != Some(raft.me()), "only a leader leads"),
+        Role::Follower => assert!(
+            raft.leader != Some(raft.me()),
+            "a non-leader names itself as the leader"
+        ),
         Role::PreCandidate(_) | Role::Candidate(_) => check_campaign(raft),
     }
 }
 
-/// Only entries that a durable snapshot covers are compacted, and a snapshot covers only committed
-/// entries.
+/// Checks that a durable snapshot covers all compacted entries, and only committed entries.
 fn check_snapshots(raft: &Raft) {
     let base = raft.log.base().index;
     let covered = raft
@@ -236,7 +242,8 @@ fn check_snapshots(raft: &Raft) {
     );
 }
 
-/// Only committed entries are applied, and no entry is compacted before it was.
+/// Checks that only committed entries are applied, and that no entry is compacted before it is
+/// handed out to apply.
 #[inline(always)]
 fn check_handed(raft: &Raft) {
     assert!(
@@ -257,7 +264,7 @@ fn check_handed(raft: &Raft) {
     );
 }
 
-/// Leader Append-Only (paper fig. 3).
+/// Checks that a leader has kept its earlier last entry (Leader Append-Only, paper fig. 3).
 #[inline(always)]
 fn check_append_only(before: &Checked, raft: &Raft) {
     assert!(
@@ -267,7 +274,7 @@ fn check_append_only(before: &Checked, raft: &Raft) {
     );
 }
 
-/// The membership in force is in the log (thesis §4.1).
+/// Checks that the log contains the membership in force (thesis §4.1).
 #[inline(never)]
 fn check_membership(raft: &Raft) {
     let at = raft.memberships.current_at();
@@ -277,25 +284,34 @@ fn check_membership(raft: &Raft) {
     );
 }
 
-/// Only a voter campaigns, and a candidate votes for itself.
+/// Checks that only a voter campaigns, and that a candidate has voted for itself.
 #[inline(never)]
 fn check_campaign(raft: &Raft) {
     assert!(raft.may_campaign(), "a node without a vote campaigns");
     match &raft.role {
         Role::Candidate(_) => assert!(
             raft.voted_for == Some(raft.me()),
-            "a candidate voted for itself"
+            "a candidate must have voted for itself"
         ),
-        _ => assert!(raft.leader != Some(raft.me()), "only a leader leads"),
+        _ => assert!(
+            raft.leader != Some(raft.me()),
+            "a non-leader names itself as the leader"
+        ),
     }
 }
 
 #[inline(never)]
 fn check_leader(before: &Checked, raft: &Raft, leadership: &Leadership, same_log: bool) {
     let me = raft.me();
-    assert!(raft.voted_for == Some(me), "a leader voted for itself");
+    assert!(
+        raft.voted_for == Some(me),
+        "a leader must have voted for itself"
+    );
     check_leader_state(raft);
-    assert!(raft.leader == Some(me), "a leader knows who leads");
+    assert!(
+        raft.leader == Some(me),
+        "a leader must name itself as the leader"
+    );
 
     // Before it was elected, this node was allowed to truncate its log.
     if before.peers.is_some() && before.term == raft.term && !same_log {
@@ -303,19 +319,21 @@ fn check_leader(before: &Checked, raft: &Raft, leadership: &Leadership, same_log
     }
 
     let at = raft.memberships.current_at();
-    // One change at a time. But a new leader may have several uncommitted memberships in its log.
+    // A leader runs one membership change at a time. But a new leader may have several uncommitted
+    // memberships in its log.
     let uncommitted = raft.memberships.uncommitted(raft.commit);
     assert!(
         uncommitted <= 1 || raft.commit < leadership.term_start,
         "a leader has {uncommitted} memberships that are not committed"
     );
 
-    // `Progress` checks itself when it changes, so new peers are enough here.
+    // `Progress` checks itself when it changes, so the peers need a check here only when their set
+    // changes.
     if before.peers != Some(leadership.peers.len()) || at != before.membership_at {
         check_peers(raft, leadership);
     }
 
-    // Only a voter can win the election that follows.
+    // The target of a transfer must be a voter, or it could not win the election.
     if let Some(transfer) = leadership.transfer {
         let to = transfer.to.node;
         assert!(
@@ -330,7 +348,7 @@ fn check_leader_state(raft: &Raft) {
     assert!(
         // After a crash, the node could vote again in the term that it led.
         raft.pending_writes.durable_state == (raft.term, raft.voted_for),
-        "a leader's term and vote are durable"
+        "a leader's term and vote must be durable"
     );
 }
 
@@ -345,7 +363,7 @@ fn check_peers(raft: &Raft, leadership: &Leadership) {
 
     assert!(
         raft.membership().members().all(known),
-        "a leader knows nothing of a member"
+        "the leader has no progress for a member"
     );
 
     for peer in leadership.peers.values() {

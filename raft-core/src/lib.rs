@@ -46,7 +46,7 @@
 //! | [`Effect::SendSnapshot`] | sends a file and an envelope | [`snapshot_transfer_ended`] |
 //! | [`Effect::InstallSnapshot`] | loads a received snapshot | [`snapshot_installed`] |
 //! | [`Effect::CompactLog`] | may remove the start of the log | |
-//! | [`Effect::ReadReady`], [`Effect::ReadFailed`] | answers a read | |
+//! | [`Effect::ReadReady`], [`Effect::ReadFailed`] | replies to a read | |
 //! | [`Effect::Outcome`] | tells a client the result of its proposal | |
 //! | [`Effect::Forked`] | stops the node permanently after split brain, and keeps its data | |
 //! | [`Effect::Event`] | logs it, or ignores it | |
@@ -120,8 +120,8 @@
 //! is atomic. Several jobs can share one write and one sync, and several writes can be in progress.
 //! [`persisted`](Raft::persisted) covers all jobs up to the given one.
 //!
-//! Any engine with atomic, durable writes can store them. [`Storage`] lists what a driver needs, and
-//! the feature `conformance` has a test suite for it.
+//! Any engine with atomic, durable writes can store them. [`Storage`] lists what a driver needs,
+//! and the feature `conformance` has a test suite for it.
 //!
 //! The core derives the terms and memberships from the stored entries. It rejects a log with gaps,
 //! the storage of another node or group, and a [`Boot`] number that has not increased since the
@@ -133,7 +133,7 @@
 //! that lacks a committed entry. Keep any readable start of the log, even none, and store one of
 //! these with it:
 //!
-//! - [`HardState::after_damage`], if the last entry and the newest hard state are known;
+//! - [`HardState::after_corruption`], if the last entry and the newest hard state are known;
 //! - otherwise the newest [`HardState::fallback`], which the driver stores separately from the log.
 //!
 //! The leader then sends the node the lost entries. Until [`Event::ClaimEnded`] reports that the
@@ -145,9 +145,10 @@
 //! A node cannot notice that its disk was rolled back to an old copy, or that its last write was
 //! corrupted and trimmed. So [`Raft::recover`] begins with a *survey*: the node asks all other
 //! voters for their terms and logs, before it votes or follows a leader. If one node has forgotten
-//! entries but knows the current membership, and the others answer within
-//! [`Config::survey_timeout_ticks`], nothing committed is lost. The driver has nothing to do. It may
-//! call [`Raft::report_silences`], so that a voter which has long been dead delays restarts less.
+//! entries but knows the current membership, and the others respond within
+//! [`Config::survey_timeout_ticks`], nothing committed is lost. The survey needs no support from
+//! the driver. The driver may call [`Raft::report_silences`], so that a voter which has long been
+//! dead delays restarts less.
 //!
 //! If these conditions do not hold, nodes can commit different entries at the same index. This is
 //! split brain, which the API calls a *fork*. A node with proof of a fork stops with
@@ -155,8 +156,8 @@
 //!
 //! # Snapshots
 //!
-//! With [`Config::snapshots`], the core decides when to take a snapshot, who needs one, and when
-//! the log can be compacted (paper §7). The driver stores and transfers the files.
+//! With [`Config::snapshots`], the core decides when to take a snapshot, which follower needs one,
+//! and when the log can be compacted (paper §7). The driver stores and transfers the files.
 //!
 //! Store the [`Snapshot`] of [`Effect::TakeSnapshot`] with the state. In raft-log, it is the
 //! metadata of the file. It has the membership, which [`Raft::recover`] needs once the log is
@@ -194,8 +195,9 @@
 //! # Multi-Raft
 //!
 //! A [`Raft`] is a plain value, so one thread can drive thousands of groups. Give each its own
-//! [`ClusterId`]. Their jobs can share one sync, and their envelopes one packet. An idle group needs
-//! no ticks, because safety never depends on time. `multi-raft/` in the repository is an example.
+//! [`ClusterId`]. Their jobs can share one sync, and their envelopes one packet. An idle group
+//! needs no ticks, because safety never depends on time. `multi-raft/` in the repository is an
+//! example.
 //!
 //! Generate an incarnation for each replica, and remember the groups that a host has deleted.
 //! Otherwise, a host that rejoins a group could vote twice in a term, or bootstrap the group a
@@ -237,6 +239,23 @@
 //! - A node that lost its disk does not count under its old identity ([`MemberId`]).
 //! - No envelope causes a panic, and a [`Rejected`] one changes nothing.
 //! - The safety properties of Raft are asserted after each input, in release builds too.
+//!
+//! # Source layout
+//!
+//! Begin with `raft.rs`, which has the state of figure 2 and the main inputs. `step.rs` dispatches
+//! each tick and message to a handler in one of these folders. Each `mod.rs` lists its files.
+//!
+//! | folder | subject | in the paper |
+//! | --- | --- | --- |
+//! | `election/` | leader election, `PreVote`, leadership transfer | §5.2, §5.4.1 |
+//! | `replication/` | `AppendEntries`, committing and applying | §5.3, §5.4.2 |
+//! | `log/` | the entries and their terms | §5.3 |
+//! | `persistence/` | stable storage, bootstrap and recovery | figure 2 |
+//! | `membership/` | quorums, joint consensus, learners | §6 |
+//! | `snapshot/` | `InstallSnapshot` and log compaction | §7 |
+//! | `read/` | linearizable reads | §8 |
+//! | `extensions/rollback/` | disks that lose or roll back data | not covered |
+//! | `extensions/health/` | full, stalled, slow or unusable nodes | not covered |
 #![warn(missing_debug_implementations)]
 #![no_std]
 #![forbid(unsafe_code)]
@@ -277,7 +296,7 @@ pub use effect::{
     AbortReason, ApplyJob, Effect, Event, FetchId, FetchJob, Outcome, PersistJob, ProposalId,
     ProposalIds, ReadId,
 };
-pub use election::VoteRejection;
+pub use election::voter::VoteRejection;
 pub use error::{
     ChangeError, CompletionError, ParseMemberIdError, ProposeError, ReadError, RecoverError,
     Rejected, StartError, TransferError,

@@ -55,7 +55,7 @@ pub struct Envelope {
     pub to: MemberId,
     /// The sender's current term, which the sender has already persisted.
     pub term: Term,
-    /// The content.
+    /// The request or response.
     pub message: Message,
 }
 
@@ -72,14 +72,13 @@ pub enum Message {
     ///
     /// A learner that does not hear from a leader also sends this request, but only to find out
     /// whether it was removed ([`Message::NotAMember`]).
-    #[doc(alias = "PreVote")]
     PreVoteRequest {
         /// Identifies the campaign.
         id: RequestId,
         /// The last entry of the sender's log.
         last: LogId,
     },
-    /// The response to a [`Message::PreVoteRequest`].
+    /// The response to a [`Message::PreVote`].
     PreVoteResponse {
         /// The id of the request.
         id: RequestId,
@@ -87,7 +86,6 @@ pub enum Message {
         granted: bool,
     },
     /// The `RequestVote` RPC: asks for a vote in the envelope's term (paper §5.2).
-    #[doc(alias = "RequestVote")]
     VoteRequest {
         /// Identifies the campaign.
         id: RequestId,
@@ -98,7 +96,7 @@ pub enum Message {
         /// vote even though they still hear from the leader (thesis §3.10, §4.2.3).
         transfer: bool,
     },
-    /// The response to a [`Message::VoteRequest`].
+    /// The response to a [`Message::RequestVote`].
     VoteResponse {
         /// The id of the request.
         id: RequestId,
@@ -107,8 +105,7 @@ pub enum Message {
         granted: bool,
     },
     /// The `AppendEntries` RPC: replicates log entries to a follower (paper §5.3). Without entries,
-    /// it only runs the consistency check. Heartbeats use [`Message::HeartbeatRequest`].
-    #[doc(alias = "AppendEntries")]
+    /// it only runs the consistency check. Heartbeats use [`Message::Heartbeat`].
     AppendRequest {
         /// Identifies this request.
         id: RequestId,
@@ -127,14 +124,13 @@ pub enum Message {
     /// Pass this message to the core only when the complete file is checked and durable. If the
     /// following effects contain no [`PersistJob`](crate::PersistJob) that records the snapshot,
     /// the node did not need it, and the file can be deleted.
-    #[doc(alias = "InstallSnapshot")]
     SnapshotRequest {
-        /// Identifies the transfer.
+        /// Identifies the snapshot transfer.
         id: RequestId,
-        /// What the snapshot covers.
+        /// The metadata of the snapshot: its last entry and its membership.
         snapshot: Snapshot,
     },
-    /// The response to a [`Message::AppendRequest`] or a [`Message::SnapshotRequest`].
+    /// The response to a [`Message::AppendEntries`] or a [`Message::InstallSnapshot`].
     AppendResponse {
         /// The id of the request.
         id: RequestId,
@@ -143,10 +139,10 @@ pub enum Message {
     },
     /// Asks the leader for a read index, so that the sender can serve follower reads (thesis §6.4).
     ReadRequest {
-        /// Identifies this attempt.
+        /// Identifies this request. A retry has a new id.
         id: RequestId,
     },
-    /// The response to a [`Message::ReadRequest`].
+    /// The response to a [`Message::ReadIndex`].
     ReadResponse {
         /// The id of the request.
         id: RequestId,
@@ -158,9 +154,9 @@ pub enum Message {
     /// Tells a candidate that a committed membership no longer contains it. The message is valid
     /// regardless of its term.
     NotAMember {
-        /// The vote or pre-vote request.
+        /// The id of the `RequestVote` or `PreVote` request.
         id: RequestId,
-        /// The log entry of the membership.
+        /// The log entry of the committed membership that lacks the candidate.
         at: LogId,
     },
     /// The leader's heartbeat, which prevents elections (paper §5.2). Responses from a quorum also
@@ -171,7 +167,7 @@ pub enum Message {
         /// The leader's commit index.
         commit: Index,
     },
-    /// The response to a [`Message::HeartbeatRequest`].
+    /// The response to a [`Message::Heartbeat`].
     HeartbeatResponse {
         /// The id of the heartbeat round.
         id: RequestId,
@@ -197,11 +193,10 @@ pub enum Message {
     /// Asks a voter for its term and the state of its log. A node sends this after a restart, or
     /// when it has proof of split brain. See [Rollbacks](crate#rollbacks).
     ///
-    /// Version 0.1 lacks this message. Send a node of that version a [`Message::PreVoteRequest`]
-    /// with the same id instead. Its response counts as a survey response that reports only the
-    /// term.
+    /// Version 0.1 lacks this message. Send a node of that version a [`Message::PreVote`] with the
+    /// same id instead. Its response counts as a survey response that reports only the term.
     SurveyRequest {
-        /// Identifies the round.
+        /// Identifies the round of the survey.
         id: RequestId,
     },
     /// The response to a [`Message::SurveyRequest`].
@@ -213,7 +208,7 @@ pub enum Message {
     },
 }
 
-/// What a voter says about its log in a [`Message::SurveyResponse`].
+/// The state of a voter's log, as reported in a [`Message::SurveyResponse`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct LogReport {
@@ -253,7 +248,7 @@ pub enum AppendResult {
     /// The consistency check failed: the follower's log does not contain the request's `prev`
     /// entry.
     Conflict {
-        /// The index of `prev`.
+        /// The index of the request's `prev` entry (`prevLogIndex`).
         prev: Index,
         /// The last entry of the follower that the leader's log may contain (paper §5.3).
         hint: LogId,
@@ -268,8 +263,8 @@ pub enum AppendResult {
 mod tests {
     use super::*;
 
-    /// A larger value is copied by a function call instead of a few instructions. An envelope is
-    /// moved five times between two nodes.
+    /// An envelope is moved five times between two nodes. Above 128 bytes, each move is a function
+    /// call instead of a few instructions.
     #[test]
     fn an_envelope_is_small() {
         assert!(size_of::<Envelope>() <= 128);

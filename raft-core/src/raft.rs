@@ -1,4 +1,4 @@
-//! A Raft node: its state, and the public inputs, answers and effects.
+//! A Raft node: its state, and the public methods for inputs, completions and effects.
 
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
@@ -6,19 +6,24 @@ use bytes::Bytes;
 
 use crate::config::Config;
 use crate::effect::{Effect, Event, FetchId, ProposalId, ProposalIds, ReadId};
-use crate::election::transfer::Attempt;
+use crate::election::timeout::ElectionTimer;
+use crate::election::transfer::TransferAttempts;
 use crate::error::{CompletionError, ProposeError, ReadError, Rejected};
+use crate::extensions::health::disk_full::DiskFull;
 use crate::extensions::health::disk_stall::DiskStall;
 use crate::extensions::health::replication_stall::StepDowns;
-use crate::extensions::health::slow_members::Delays;
+use crate::extensions::health::slow_members::OwnDelays;
 use crate::extensions::health::succession::Succession;
-use crate::extensions::rollback::fork::History;
+use crate::extensions::health::unusable::Usability;
+use crate::extensions::rollback::claim::Claim;
+use crate::extensions::rollback::fork::ForkState;
 use crate::extensions::rollback::survey::Survey;
 use crate::invariants::{self, Checked};
 use crate::log::Log;
 use crate::log::entry::{Entry, Payload};
 use crate::membership::Membership;
 use crate::membership::log::MembershipLog;
+use crate::membership::removed_members::RemovalReports;
 use crate::message::{Envelope, RequestId};
 use crate::persistence::outbox::Outbox;
 use crate::persistence::pending_writes::PendingWrites;
@@ -29,7 +34,6 @@ use crate::role::{Leadership, OpenProposal, Role, RoleName};
 use crate::snapshot::Snapshots;
 use crate::types::{HardState, Identity, Incarnation, Index, JobId, LogId, MemberId, NodeId, Term};
 use crate::util::rng::Rng;
-use crate::util::small_map::SmallMap;
 
 /// A Raft node without I/O. The [crate documentation](crate) explains how to drive it.
 ///
@@ -37,70 +41,83 @@ use crate::util::small_map::SmallMap;
 #[doc(alias = "RawNode")]
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Raft {
+    // Persistent state on all servers (paper fig. 2).
+    /// `currentTerm`: the latest term that this node has seen.
+    pub(crate) term: Term,
+    /// `votedFor`: the candidate that this node has voted for in the current term.
+    pub(crate) voted_for: Option<MemberId>,
+    /// `log[]`: the terms of all entries, and the newest entries themselves.
+    pub(crate) log: Log,
+
+    // Volatile state on all servers (paper fig. 2).
+    /// `commitIndex`: the highest index that is known to be committed.
+    pub(crate) commit: Index,
+    /// `lastApplied`, and the entries that the driver is applying.
+    pub(crate) apply: ApplyState,
+    /// Follower, candidate or leader (paper fig. 4). The volatile state on leaders, `nextIndex[]`
+    /// and `matchIndex[]`, lives in the leader's role: see [`Leadership::peers`].
+    pub(crate) role: Role,
+
+    // Leader election (paper §5.2) and leadership transfer (thesis §3.10).
+    /// The leader of the current term, if this node knows it.
+    pub(crate) leader: Option<MemberId>,
+    pub(crate) election_timer: ElectionTimer,
+    /// The number of the newest request received from this term's leader. A `TimeoutNow` with a
+    /// lower number is stale.
+    pub(crate) leader_number: u64,
+    pub(crate) transfer_attempts: TransferAttempts,
+
+    // Log replication (paper §5.3), and writes to stable storage.
+    /// The highest index at which this log is known to match the log of the current term's leader.
+    pub(crate) verified: Index,
+    pub(crate) pending_writes: PendingWrites,
+    /// The commit index that the newest write to stable storage contains.
+    pub(crate) stored_commit: Index,
+
+    // Membership changes (paper §6).
+    pub(crate) memberships: MembershipLog,
+    pub(crate) removal_reports: RemovalReports,
+
+    // Snapshots (paper §7).
+    pub(crate) snapshots: Snapshots,
+
+    // Linearizable reads (paper §8). A leader's reads live in its role.
+    /// The follower reads: reads that arrived here while another node was the leader.
+    pub(crate) forwarded: ForwardedReads,
+
+    // The node's settings, and its substitutes for a clock, randomness and I/O.
     pub(crate) config: Config,
     pub(crate) identity: Identity,
-    pub(crate) term: Term,
-    pub(crate) voted_for: Option<MemberId>,
-    /// Whether this node has voted for another one, and since then neither heard a leader nor
-    /// reached its own election timeout.
-    pub(crate) has_just_voted: bool,
-    pub(crate) commit: Index,
-    pub(crate) log: Log,
-    /// See [`HardState::claim`]. It is always after the last entry of the log.
-    pub(crate) claim: Option<LogId>,
-    pub(crate) survey: Survey,
-    pub(crate) history: History,
-    pub(crate) memberships: MembershipLog,
-    pub(crate) pending_writes: PendingWrites,
-    /// The commit index in the newest write.
-    pub(crate) stored_commit: Index,
-    pub(crate) role: Role,
-    pub(crate) leader: Option<MemberId>,
-    /// The last entry that was compared with the log of the current term's leader, and matches.
-    pub(crate) verified: Index,
     /// The current time in ticks. A pause of the process counts as one heartbeat interval at most.
     pub(crate) now: u64,
-    /// When this node last heard from the leader.
-    pub(crate) leader_heard_at: u64,
-    /// Whether the driver has lost its connection to the leader since then.
-    pub(crate) is_leader_disconnected: bool,
-    /// The leader's newest request in this term.
-    pub(crate) leader_number: u64,
-    /// When this node starts an election, unless it hears from a leader.
-    pub(crate) election_at: u64,
-    pub(crate) apply: ApplyState,
-    pub(crate) snapshots: Snapshots,
-    /// Whether the disk has no space for commands.
-    pub(crate) full: bool,
-    pub(crate) disk_stall: DiskStall,
-    pub(crate) step_downs: StepDowns,
-    /// Whether clients cannot connect to this node.
-    pub(crate) unusable: bool,
-    /// How long this node waits for its machine.
-    pub(crate) delays: Delays,
-    /// Set if this node has last taken over from a slow leader.
-    pub(crate) succession: Option<Succession>,
-    /// This node's last attempts to transfer leadership to members that have not led since.
-    pub(crate) transfer_attempts: SmallMap<MemberId, Attempt>,
-    /// The last append in this term whose commands were rejected because the disk is full.
-    pub(crate) rejected_append: Option<u64>,
-    /// Reads that arrived while another node was the leader.
-    pub(crate) forwarded: ForwardedReads,
-    pub(crate) outbox: Outbox,
     pub(crate) rng: Rng,
-    /// The last number of a request, proposal, read or fetch. Numbers are unique within a boot.
+    /// The last sequence number given to a request, proposal, read or fetch. It is unique within a
+    /// boot.
     pub(crate) last_number: u64,
-    /// The last reported incarnation of each node id that does not belong to it.
-    pub(crate) reported_incarnations: BTreeMap<NodeId, Incarnation>,
-    /// The voters that have answered that this node was removed, with the entries that they named.
-    /// Empty while a leader is known: leaders send nothing to removed nodes.
-    pub(crate) removal_reports: BTreeMap<NodeId, LogId>,
-    /// The membership at the last check for a change of role.
-    pub(crate) reported_at: LogId,
+    pub(crate) outbox: Outbox,
+
+    // Earlier values, which events and assertions compare with the current ones.
     /// The content of the last [`Event::RoleChanged`].
     pub(crate) reported: ReportedRole,
-    /// The values at the last check of the safety properties.
+    /// The log entry of the membership that was in force at the last check for a role change.
+    pub(crate) reported_at: LogId,
+    /// For each node id, the last unexpected incarnation that [`Event::PeerReplaced`] has reported.
+    pub(crate) reported_incarnations: BTreeMap<NodeId, Incarnation>,
+    /// The state at the last check of the safety properties.
     pub(crate) checked: Checked,
+
+    // Our extensions for disks that lose data. Only its own module sees the fields of each.
+    pub(crate) claim: Claim,
+    pub(crate) survey: Survey,
+    pub(crate) fork_state: ForkState,
+
+    // Our extensions for nodes that are alive but impaired. Their fields are private too.
+    pub(crate) disk_full: DiskFull,
+    pub(crate) disk_stall: DiskStall,
+    pub(crate) step_downs: StepDowns,
+    pub(crate) own_delays: OwnDelays,
+    pub(crate) succession: Succession,
+    pub(crate) usability: Usability,
 }
 
 /// The content of an [`Event::RoleChanged`].
@@ -123,8 +140,8 @@ impl Raft {
     /// envelopes to [`Raft::receive`] before this call.
     pub fn tick(&mut self, elapsed_ticks: u32) {
         self.step(|raft| {
-            // A driver that sleeps for a heartbeat interval always wakes up slightly late. Twice
-            // the interval is a real pause.
+            // A driver that sleeps for a heartbeat interval always wakes up slightly late. Only
+            // more than twice the interval counts as a pause of the process.
             if elapsed_ticks > raft.config.heartbeat_ticks.saturating_mul(2) {
                 raft.outbox
                     .push(Effect::Event(Event::Paused { elapsed_ticks }));
@@ -161,10 +178,10 @@ impl Raft {
     /// Shortens the election timeout, because the leader is presumably dead. Use this when the
     /// connection to the leader has ended, or when this process has just started.
     ///
-    /// The followers start elections after `least_ticks`, one heartbeat interval apart, in the order
-    /// of their priorities and ids. A node without a leader adds a random time instead, of up to a
-    /// quarter of an election timeout. Choose `least_ticks` so that a live leader can reconnect and
-    /// send a heartbeat first. That cancels the election.
+    /// The followers start elections after `least_ticks`, one heartbeat interval apart, in the
+    /// order of their priorities and ids. A node without a leader adds a random time instead, of up
+    /// to a quarter of an election timeout. Choose `least_ticks` so that a live leader can
+    /// reconnect and send a heartbeat first. That cancels the election.
     ///
     /// A wrong guess by a minority does little harm. The election starts with `PreVote` requests,
     /// which the other nodes reject while they hear from the leader (thesis §9.6).
@@ -176,20 +193,20 @@ impl Raft {
     /// attempt to reconnect to the leader has failed too. This does nothing if the node has heard
     /// from the leader since.
     pub fn leader_unreachable(&mut self) {
-        if self.leader.is_some() && self.is_leader_disconnected {
+        if self.leader.is_some() && self.election_timer.is_leader_disconnected {
             self.step(|raft| raft.campaign_soon(0, None));
         }
     }
 
     /// Reports for how many ticks the voter `reporter` has had no response from other voters,
-    /// although it has asked them regularly. In Raft, followers do not talk to each other, so only a
-    /// driver with its own pings can know this. Calling it is optional, and has two effects:
+    /// although it has asked them regularly. In Raft, followers do not talk to each other, so only
+    /// a driver with its own pings can know this. Calling it is optional, and has two effects:
     ///
     /// - The [survey](crate#rollbacks) gives up on a voter as soon as all responding voters report
     ///   that it has been silent for the survey timeout. The node still waits for at least an
     ///   election timeout.
-    /// - A leader does not transfer leadership to a voter that has reached no quorum for an election
-    ///   timeout, until its next report.
+    /// - A leader does not transfer leadership to a voter that has reached no quorum for an
+    ///   election timeout, until its next report.
     pub fn report_silences(&mut self, reporter: MemberId, silences: &[(MemberId, u64)]) {
         if self.membership().is_voter(reporter) {
             self.record_survey_silences(reporter.node, silences);
@@ -227,23 +244,27 @@ impl Raft {
 
         let silence_ticks = self.config.election_timeout_ticks;
         let membership = self.memberships.current();
-        // Accepted commands that cannot be committed would only make their clients wait.
-        if self.full || !leadership.majority_has_space(membership, self.now, silence_ticks) {
+        // Without disk space on a quorum, commands could not be committed, and their clients would
+        // only wait.
+        if self.disk_full.is_full()
+            || !leadership.majority_has_space(membership, self.now, silence_ticks)
+        {
             return Err(ProposeError::Full);
         }
 
         let bytes = check_batch(&batch, &self.config)?;
         let bytes_max = self.config.uncommitted_bytes_max;
         let mut waiting_bytes = leadership.open_bytes;
-        // Followers can commit entries without this node's disk. Until it has them too, they stay
-        // in memory. Fast path: usually everything in memory is below the limit.
+        // Followers can commit entries without this node's disk. The entries stay in memory until
+        // they are durable here too, so they count towards the limit. Fast path: usually everything
+        // in memory is below the limit.
         if self.log.cache_bytes() + bytes > bytes_max {
             let durable = self.pending_writes.durable_index(self.log.last().index);
             waiting_bytes = waiting_bytes.max(self.log.bytes_after(durable));
         }
 
-        // If nothing waits, a single command is always accepted. Otherwise a large one might never
-        // be.
+        // A single command is always accepted if no other is pending. Otherwise a large command
+        // might never be accepted.
         let alone = waiting_bytes == 0 && batch.len() == 1;
         if !alone && waiting_bytes + bytes > bytes_max {
             return Err(ProposeError::Busy);
@@ -311,7 +332,7 @@ impl Raft {
                 }
                 // While a majority is unreachable, reads would otherwise fill the memory.
                 Role::Leader(_) => return Err(ReadError::Busy),
-                // There is nobody to ask for the index to read at.
+                // Without a leader, no node can provide a read index.
                 _ if leader.is_none() => return Err(ReadError::NotLeader { leader }),
                 _ if raft.forwarded.count() >= max => return Err(ReadError::Busy),
                 _ => raft.forwarded.push(number),
@@ -325,33 +346,7 @@ impl Raft {
         })
     }
 
-    /// Tells the node whether the log's disk is too full for more commands.
-    ///
-    /// While the disk is full, a leader rejects proposals ([`ProposeError::Full`]) and transfers
-    /// leadership to a voter with free space. A follower rejects commands. Terms, votes, no-ops,
-    /// memberships and snapshots are still written, so the driver must reserve space for them.
-    ///
-    /// If the voters with free space are not a quorum, a follower with a full disk still receives
-    /// the commands that its leader had already accepted. These are at most 32 KiB, and their job
-    /// has [`use_reserve`](crate::PersistJob::use_reserve) set. Report a full disk while there is
-    /// still space for these commands and for later votes.
-    ///
-    /// Writes that were handed out before this call must still be completed.
-    pub fn storage_full(&mut self, full: bool) {
-        self.step(|raft| raft.on_storage_full(full));
-    }
-
-    /// Tells the node whether clients cannot connect to it, for example because its certificate has
-    /// expired.
-    ///
-    /// An unusable leader transfers leadership to a voter that clients can reach. If there is no
-    /// such voter, or if the transfer fails, it remains the leader. An unusable follower waits
-    /// longer before it starts an election.
-    pub fn set_unusable(&mut self, unusable: bool) {
-        self.unusable = unusable;
-    }
-
-    // ---- answers ----
+    // ---- completions ----
 
     /// Reports that all jobs up to `job` are durable. If a disk completes them out of order, the
     /// driver has to wait for the earlier ones.
@@ -374,8 +369,8 @@ impl Raft {
     /// Reports that the state machine has applied everything up to `index`.
     ///
     /// # Errors
-    /// If that entry was not handed out, or an earlier call reported a later one. This is a bug in
-    /// the driver, and nothing has changed.
+    /// If no [`Effect::Apply`] has contained that entry, or an earlier call reported a later index.
+    /// This is a bug in the driver, and nothing has changed.
     pub fn applied(&mut self, index: Index) -> Result<(), CompletionError> {
         let possible = self.apply.complete(index);
         invariants::check_applied(self);
@@ -433,9 +428,9 @@ impl Raft {
 
     /// Reports that the file of the snapshot that ends at `last` is corrupt or missing.
     ///
-    /// If it is the newest snapshot, the core requests another one at once. That one may end at the
-    /// same entry, and then replaces the file. Until it is taken, this node cannot restart or send
-    /// a snapshot.
+    /// If the file belongs to the newest snapshot, the core requests a new snapshot at once. The
+    /// new snapshot may end at the same entry, and then replaces the file. Until it is taken, this
+    /// node cannot restart or send a snapshot.
     pub fn snapshot_damaged(&mut self, last: LogId) {
         self.step(|raft| raft.on_snapshot_damaged(last));
     }
@@ -473,7 +468,8 @@ impl Raft {
     /// Reports that the state machine contains the snapshot that ends at `last`.
     ///
     /// # Errors
-    /// If the core did not ask for this. This is a bug in the driver, and nothing has changed.
+    /// If the core did not request this installation. This is a bug in the driver, and nothing has
+    /// changed.
     pub fn snapshot_installed(&mut self, last: LogId) -> Result<(), CompletionError> {
         self.step(|raft| raft.on_snapshot_installed(last))
     }
@@ -500,21 +496,23 @@ impl Raft {
         if self.outbox.is_drained() {
             // Fast path: usually, all effects of the last input were taken already.
             if !self.may_flush() {
-                debug_assert!(self.is_flushed(), "`may_flush` has missed something");
+                debug_assert!(self.is_flushed(), "`may_need_flush` has missed work");
                 return None;
             }
             self.make_effects();
         }
 
-        // The only place that returns an effect. They are large, and this avoids another copy.
+        // Effects are large, so returning them from this one place avoids a copy.
         self.outbox.pop()
     }
 
+    /// Creates the effects of all inputs since the last flush.
     #[inline(never)]
     fn make_effects(&mut self) {
         self.flush();
         self.report_role();
-        // Without effects, nobody has seen the new state. The next input will check it.
+        // Without effects, the new state is not visible outside, so its check can wait for the next
+        // input.
         if !self.outbox.is_drained() {
             invariants::check_made(self);
         }
@@ -599,7 +597,7 @@ impl Raft {
             term: self.term,
             voted_for: self.voted_for,
             commit: self.commit,
-            claim: self.claim,
+            claim: self.claim(),
         }
     }
 
@@ -614,6 +612,7 @@ impl Raft {
         }
     }
 
+    /// The leader's state, or `None` if this node is not the leader.
     pub(crate) fn leadership(&mut self) -> Option<&mut Leadership> {
         match &mut self.role {
             Role::Leader(leadership) => Some(leadership),
@@ -621,6 +620,7 @@ impl Raft {
         }
     }
 
+    /// Allocates the sequence number of a new request, membership change or fetch.
     pub(crate) fn next_number(&mut self) -> u64 {
         self.last_number += 1;
         self.last_number
@@ -633,10 +633,10 @@ impl Raft {
         }
     }
 
-    /// Reports a change of the role, the term or the leader.
+    /// Emits [`Event::RoleChanged`] if the role, the term or the leader has changed.
     #[inline]
     fn report_role(&mut self) {
-        // Fast path: usually nothing has changed.
+        // Fast path: usually the role, the term and the leader are unchanged.
         let ReportedRole { term, role, leader } = self.reported;
         let same_role = match self.role {
             Role::Leader(_) => role == RoleName::Leader,
@@ -662,7 +662,7 @@ impl Raft {
         }
         self.reported = now;
 
-        // The node that was asked about them may not be the leader any more.
+        // The node that was asked for a read index may not be the leader any more.
         self.fail_unconfirmed_reads();
 
         let ReportedRole { term, role, leader } = now;
@@ -691,7 +691,7 @@ fn check_batch(batch: &[Bytes], config: &Config) -> Result<usize, ProposeError> 
         .map(|command| command.len() + Entry::OVERHEAD_BYTES)
         .sum();
 
-    // This batch would exceed the limit even if nothing else waited.
+    // This batch would exceed the limit even if no other proposal were pending.
     if batch.len() > 1 && bytes > config.uncommitted_bytes_max {
         return Err(ProposeError::BadBatch);
     }

@@ -4,7 +4,7 @@ use alloc::boxed::Box;
 use alloc::collections::{BTreeMap, VecDeque};
 
 use crate::election::transfer::Transfer;
-use crate::extensions::health::slow_members::SlowMember;
+use crate::extensions::health::slow_members::SlowMembers;
 use crate::membership::change::OpenChange;
 use crate::membership::promotion::CatchUp;
 use crate::read::read_index::Reads;
@@ -41,6 +41,7 @@ impl RoleName {
     }
 }
 
+/// The server state (paper fig. 4), with the volatile state that only this role has.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(crate) enum Role {
     /// Follows a leader or waits for one, as a voter or a learner.
@@ -50,40 +51,40 @@ pub(crate) enum Role {
     Leader(Box<Leadership>),
 }
 
-/// A round of pre-vote or vote requests.
+/// A candidate's round of `PreVote` or `RequestVote` requests.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct Campaign {
-    /// The number of its requests. Responses repeat it.
+    /// The request number of this campaign, which the responses echo.
     pub(crate) number: u64,
     /// Whether each node has granted its vote.
     pub(crate) answers: BTreeMap<NodeId, bool>,
-    /// The pending write with the candidate's vote for itself. None if there is nothing to wait
-    /// for.
+    /// The pending write with the candidate's vote for itself. `None` for a pre-vote, and once the
+    /// vote is durable.
     pub(crate) own_vote_job: Option<JobId>,
 }
 
-/// The data of a leader.
+/// The volatile state on a leader (paper fig. 2), which lasts for one term.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct Leadership {
-    /// The other members.
+    /// The replication progress of the other members, with `nextIndex[]` and `matchIndex[]` (paper
+    /// fig. 2).
     pub(crate) peers: SmallMap<NodeId, Progress>,
     /// The index of the no-op of this term. When it is committed, the leader knows that all earlier
     /// entries are too (paper §5.4.2, §8).
     pub(crate) term_start: Index,
-    /// When the next heartbeat is due.
+    /// The tick at which the next heartbeat is due.
     pub(crate) heartbeat_at: u64,
     /// The proposals that are not committed yet, in log order.
     pub(crate) open: VecDeque<OpenProposal>,
-    /// Their total size.
+    /// The total size of the uncommitted proposals.
     pub(crate) open_bytes: usize,
     pub(crate) reads: Reads,
     /// The membership change that is not complete yet.
     pub(crate) change: Option<OpenChange>,
-    /// The learners that will be promoted.
+    /// The current catch-up round of each learner that is to be promoted (thesis §4.2.1).
     pub(crate) catching_up: BTreeMap<NodeId, CatchUp>,
     pub(crate) transfer: Option<Transfer>,
-    /// The members that are much slower than a majority at present, including this node.
-    pub(crate) slow: BTreeMap<NodeId, SlowMember>,
+    pub(crate) slow: SlowMembers,
 }
 
 /// A proposal that is not committed yet.

@@ -1,7 +1,8 @@
 //! Implements serde's traits for the types with private fields.
 //!
-//! Decoded data is hostile, so each value goes through the constructor that checks it. All other
-//! types have public fields and derive the traits. The core checks those when it is given them.
+//! Decoded data is untrusted, so each value goes through the constructor that checks it. All other
+//! types have public fields and derive the traits. The core validates such values when it receives
+//! them.
 
 use alloc::vec::Vec;
 use serde::de::Error;
@@ -18,7 +19,7 @@ impl Serialize for Membership {
     }
 }
 
-/// Fails where [`Membership::from_parts`] does.
+/// Decodes the [`MembershipParts`], and validates them with [`Membership::from_parts`].
 impl<'de> Deserialize<'de> for Membership {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         let parts = MembershipParts::deserialize(deserializer)?;

@@ -60,7 +60,7 @@ pub struct Status {
     pub log_cache_bytes: usize,
     /// Whether the driver has reported a full disk.
     pub full: bool,
-    /// The number of messages that wait for the disk.
+    /// The number of outgoing messages that are held until the state that they report is durable.
     pub held_messages: usize,
     /// The number of proposals without an outcome.
     pub open_proposals: usize,
@@ -117,7 +117,7 @@ pub struct PeerStatus {
     pub inflight_bytes: usize,
     /// Whether the peer has reported a full disk.
     pub full: bool,
-    /// Ticks since the peer last answered. None if it has not answered in this term.
+    /// Ticks since the peer's last response. None if it has not responded in this term.
     pub silent_ticks: Option<u64>,
 }
 
@@ -163,7 +163,7 @@ impl Raft {
             }),
             first: self.log.base().index.next(),
             last,
-            claim: self.claim,
+            claim: self.claim(),
             snapshot: self
                 .snapshots
                 .durable
@@ -182,7 +182,7 @@ impl Raft {
                 .and_then(|leadership| leadership.transfer)
                 .map(|transfer| transfer.to.node),
             log_cache_bytes: self.log.cache_bytes(),
-            full: self.full,
+            full: self.disk_full.is_full(),
             held_messages: self.outbox.held_count(),
             open_proposals: leadership.map_or(0, |leadership| leadership.open.len()),
             open_reads: self.forwarded.count()

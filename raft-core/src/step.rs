@@ -25,7 +25,7 @@ impl Raft {
         self.on_survey_tick();
         match &self.role {
             Role::Leader(_) => self.on_leader_tick(),
-            // Heartbeats move this deadline, so it only passes when the leader is silent.
+            // Heartbeats reset the election timeout, so it only expires when the leader is silent.
             _ if self.now >= self.next_election_at() => self.on_election_timeout(),
             _ => {}
         }
@@ -34,7 +34,7 @@ impl Raft {
     /// Handles a message, or rejects it without any change. Moves entries out of the envelope,
     /// because copying them would be expensive.
     pub(crate) fn on_envelope(&mut self, envelope: &mut Envelope) -> Result<(), Rejected> {
-        // From cheap to expensive checks, and from the address to the content.
+        // The checks run from cheap to expensive: first the address, then the content.
         self.check_envelope(envelope)?;
         self.stop_if_superseded(envelope);
         if self.is_forked() {
@@ -53,7 +53,7 @@ impl Raft {
         Ok(())
     }
 
-    /// Rejects an envelope that contradicts what this node knows, unless it proves a fork.
+    /// Rejects an envelope that contradicts this node's state, unless the envelope proves a fork.
     fn on_false_claim(&mut self, envelope: &Envelope, why: Rejected) -> Result<(), Rejected> {
         // Only the connection's owner cares about malformed envelopes. The other errors are
         // contradictions between nodes, which an operator should see.
@@ -71,7 +71,8 @@ impl Raft {
         Err(why)
     }
 
-    /// Reports that a message was ignored, because its sender has another history, or may have.
+    /// Reports that a message was ignored, because its sender may have a different committed
+    /// history.
     pub(crate) fn report_contradiction(&mut self, member: MemberId) {
         let why = Rejected::CommittedConflict(self.commit);
         self.outbox
@@ -87,16 +88,16 @@ impl Raft {
             &mut Message::PreVoteRequest { id, last } => {
                 // The candidate may have missed its removal.
                 self.tell_if_removed(from, id);
-                self.on_pre_vote_request(from, term, id, last);
+                self.on_pre_vote(from, term, id, last);
             }
             &mut Message::VoteRequest { id, last, transfer } => {
                 self.tell_if_removed(from, id);
-                self.on_vote_request(from, term, id, last, transfer);
+                self.on_request_vote(from, term, id, last, transfer);
             }
             // The leader has chosen this node as its successor (thesis §3.10).
             &mut Message::TimeoutNow { id, slow } => self.on_timeout_now(from, term, id, slow),
             &mut Message::SurveyRequest { id } => self.on_survey_request(from, id),
-            &mut Message::ReadRequest { id } => self.on_read_request(from, term, id),
+            &mut Message::ReadRequest { id } => self.on_read_index(from, term, id),
             &mut Message::AppendRequest {
                 id,
                 prev,
@@ -107,15 +108,15 @@ impl Raft {
                 if term < self.term {
                     self.refuse_former_leader(from, id, prev.index);
                 } else if self.accept_leader(from, term, id) {
-                    self.on_append_request(from, id, prev, core::mem::take(entries), commit);
+                    self.on_append_entries(from, id, prev, core::mem::take(entries), commit);
                 }
             }
             &mut Message::SnapshotRequest { id, ref snapshot } => {
-                // For the same reason, its snapshots are refused too.
+                // Never install a snapshot of a former leader either.
                 if term < self.term {
                     self.refuse_former_leader(from, id, snapshot.last.index);
                 } else if self.accept_leader(from, term, id) {
-                    self.on_snapshot_request(from, id, snapshot.clone());
+                    self.on_install_snapshot(from, id, snapshot.clone());
                 }
             }
             &mut Message::HeartbeatRequest { id, commit } => {
@@ -125,17 +126,17 @@ impl Raft {
                     let message = Message::HeartbeatResponse {
                         id,
                         match_index: Index::ZERO,
-                        full: self.full,
-                        unusable: self.unusable,
+                        full: self.disk_full.is_full(),
+                        unusable: self.usability.is_unusable(),
                         stalls: self.stalls(),
-                        delays: self.delays,
+                        delays: self.own_delays.latest(),
                     };
                     self.send(from, message, None);
                 } else if self.accept_leader(from, term, id) {
-                    self.on_heartbeat_request(from, id, commit);
+                    self.on_heartbeat(from, id, commit);
                 }
             }
-            // An answer to an earlier boot may be outdated: this node may be a member again.
+            // A `NotAMember` for an earlier boot may be stale: this node may be a member again.
             &mut Message::NotAMember { id, at } if self.is_response_valid(sender, id) => {
                 self.on_not_a_member(from, at);
             }
@@ -144,24 +145,24 @@ impl Raft {
         }
     }
 
-    /// Answers the leader of an older term. It steps down when it sees this node's term (paper
-    /// §5.1).
+    /// Rejects an `AppendEntries` or `InstallSnapshot` of an older term. Its sender steps down when
+    /// it sees the term in the response (paper §5.1).
     fn refuse_former_leader(&mut self, from: MemberId, id: RequestId, prev: Index) {
         let result = AppendResult::Conflict {
             prev,
             hint: LogId::ZERO,
-            has_claim: self.claim.is_some(),
+            has_claim: self.claim.is_active(),
         };
         self.send(from, Message::AppendResponse { id, result }, None);
     }
 
-    /// Rejects a message that contradicts what this node knows: a second leader in a term, a
-    /// different committed entry, or a response to something that was never requested or sent.
+    /// Rejects a message that contradicts this node's state: a second leader in a term, a different
+    /// committed entry, or a response to something that was never requested or sent.
     fn check_claims(&self, envelope: &Envelope, sender: SenderKind) -> Result<(), Rejected> {
         let from = envelope.from.member;
         let term = envelope.term;
         match &envelope.message {
-            // These claim nothing about the log or the leader.
+            // These requests assert nothing about committed entries or the leader.
             Message::PreVoteRequest { .. }
             | Message::VoteRequest { .. }
             | Message::TimeoutNow { .. }
@@ -175,7 +176,7 @@ impl Raft {
             {
                 Ok(())
             }
-            // An append must neither come from a second leader nor change committed entries.
+            // `AppendEntries` must neither come from a second leader nor change committed entries.
             Message::AppendRequest { prev, entries, .. } => {
                 self.check_leader(from, term)?;
                 self.check_append(*prev, entries)
@@ -233,8 +234,8 @@ impl Raft {
         id: RequestId,
         index: Index,
     ) -> Result<(), Rejected> {
-        // In an earlier term, this node may have had more entries than now. So only a response that
-        // would be used can be wrong.
+        // In an earlier term, this node may have had more entries than now. So only a valid
+        // response in the current term is checked.
         if matches!(self.role, Role::Leader(_))
             && index > self.log.last().index
             && envelope.term == self.term
@@ -245,11 +246,12 @@ impl Raft {
         Ok(())
     }
 
-    /// Whether a response answers this boot, and comes from a member.
+    /// Whether a response belongs to a request of this boot, and comes from a member.
     fn is_response_valid(&self, sender: SenderKind, id: RequestId) -> bool {
         id.boot == self.identity.boot && sender.is_member()
     }
 
+    /// Handles a response: ignores it if it is stale, adopts a later term, and calls its handler.
     fn on_response(&mut self, from: MemberId, sender: SenderKind, term: Term, response: &Message) {
         let (Message::PreVoteResponse { id, .. }
         | Message::VoteResponse { id, .. }
@@ -271,7 +273,7 @@ impl Raft {
         }
 
         match *response {
-            // The term was too far ahead to take at once.
+            // The response's term was too far ahead to enter in one step.
             _ if term > self.term => {}
             Message::SurveyResponse { id, ref report } => {
                 self.compare_history(from, **report);
@@ -282,14 +284,18 @@ impl Raft {
             // A pre-vote does not raise the voter's term, so its response may have an earlier one.
             Message::PreVoteResponse { id, granted } => {
                 self.on_pre_vote_response(from, id, granted);
-                // This is how a node of version 0.1 answers a survey.
+                // A node of version 0.1 responds to a survey with a `PreVoteResponse`.
                 self.on_survey_response(from, id, LogReport::default());
             }
             // All other responses count only in the term of their request.
             _ if term < self.term => {}
-            Message::VoteResponse { id, granted } => self.on_vote_response(from, id, granted),
-            Message::ReadResponse { id, index } => self.on_read_response(from, id, index),
-            Message::AppendResponse { id, result } => self.on_append_response(from, id, result),
+            Message::VoteResponse { id, granted } => {
+                self.on_request_vote_response(from, id, granted);
+            }
+            Message::ReadResponse { id, index } => self.on_read_index_response(from, id, index),
+            Message::AppendResponse { id, result } => {
+                self.on_append_entries_response(from, id, result);
+            }
             Message::HeartbeatResponse {
                 id,
                 match_index,
@@ -308,7 +314,8 @@ impl Raft {
     /// Follows the leader of `term`, which is at least this node's term. Returns false if the node
     /// must not follow it, or not yet.
     fn accept_leader(&mut self, from: MemberId, term: Term, id: RequestId) -> bool {
-        // A vote that this node has forgotten may have deposed this leader.
+        // Until the survey has its responses, a forgotten vote of this node may have deposed the
+        // sender.
         if self.survey.is_asking() {
             return false;
         }
@@ -325,22 +332,23 @@ impl Raft {
         // A candidate that hears from the winner of its term returns to follower (paper §5.2).
         if term > self.term || self.leader != Some(from) {
             self.become_follower(term, Some(from));
-            self.transfer_attempts.remove(&from);
-            // Leaders send nothing to removed nodes, so the reports were wrong or are outdated.
+            self.transfer_attempts.forget(from);
+            // Leaders send nothing to removed nodes, so any reports of this node's removal are
+            // wrong or outdated.
             self.removal_reports.clear();
         }
 
         // The leader is alive. This also makes the node ignore candidates for a while (thesis
         // §4.2.3).
-        self.leader_heard_at = self.now;
-        self.is_leader_disconnected = false;
+        self.election_timer.leader_heard_at = self.now;
+        self.election_timer.is_leader_disconnected = false;
         // An older `TimeoutNow` does not count any more. See `on_timeout_now`.
         self.leader_number = self.leader_number.max(id.number);
         self.draw_election_timeout();
         true
     }
 
-    /// Rejects an envelope that this node must not look at.
+    /// Rejects an envelope that is misaddressed or malformed, and every envelope after a fork.
     #[inline]
     pub(crate) fn check_envelope(&self, envelope: &Envelope) -> Result<(), Rejected> {
         if self.is_forked() {
@@ -362,7 +370,7 @@ impl Raft {
             return Err(Rejected::OtherNode(envelope.to.node));
         }
 
-        // The sender means the former owner of this node id, whose disk is lost.
+        // The envelope is for an earlier incarnation of this node, whose disk is lost.
         if envelope.to != self.me() {
             return Err(Rejected::OtherIncarnation(envelope.to.incarnation));
         }
@@ -375,7 +383,7 @@ impl Raft {
         Ok(())
     }
 
-    /// Finds out how the sender relates to the membership.
+    /// Classifies the sender as a member, another incarnation of a member, or a non-member.
     fn classify_sender(&self, from: MemberId) -> SenderKind {
         match self.membership().member(from.node) {
             Some(member) if member.incarnation == from.incarnation => SenderKind::Member,
@@ -384,7 +392,8 @@ impl Raft {
                 node: from.node,
                 incarnation: member.incarnation,
             }),
-            // It may be the leader of a cluster that this node has just joined, or a removed node.
+            // A non-member may be the leader of a cluster that this node has just joined, or a
+            // removed node.
             None => SenderKind::NonMember,
         }
     }
@@ -410,7 +419,8 @@ enum SenderKind {
 }
 
 impl SenderKind {
-    /// A node that lost its disk is no member: it has forgotten its votes and entries.
+    /// Whether the sender is a member. A node that lost its disk is not, because it has forgotten
+    /// its votes and entries.
     fn is_member(self) -> bool {
         matches!(self, Self::Member)
     }

@@ -1,4 +1,5 @@
-//! Numbers and identifiers. Each is a separate type, so that a term cannot be used as an index.
+//! The basic types: terms, indexes, the ids of nodes, clusters and entries, and the hard state.
+//! Each number is a separate type, so that a term cannot be used as an index.
 
 use core::fmt;
 use core::str::FromStr;
@@ -92,7 +93,7 @@ impl Boot {
 }
 
 impl Index {
-    /// The index before this one, or 0.
+    /// The previous index, saturating at 0.
     #[must_use]
     pub const fn previous(self) -> Self {
         Self(self.0.saturating_sub(1))
@@ -112,7 +113,7 @@ impl Index {
 pub struct ClusterId(pub [u8; 16]);
 
 impl ClusterId {
-    /// The id is not known yet. No node can start with it.
+    /// The placeholder for a cluster id that is not known yet. No node can start with it.
     pub const UNKNOWN: Self = Self([0; 16]);
 }
 
@@ -253,6 +254,6 @@ pub struct HardState {
     pub commit: Index,
     /// The last entry that the node had before its disk lost entries. Until its log is at least as
     /// up-to-date again, the node votes as if the log still ended at this entry, and does not
-    /// campaign. See [`HardState::after_damage`] and [`HardState::fallback`].
+    /// campaign. See [`HardState::after_corruption`] and [`HardState::fallback`].
     pub claim: Option<LogId>,
 }

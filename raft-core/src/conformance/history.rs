@@ -55,7 +55,8 @@ impl fmt::Display for Step {
     }
 }
 
-/// The steps so far, and what the core would know after them.
+/// A generator of storage calls: the steps so far, and the state that the core would have after
+/// them.
 pub(super) struct History {
     steps: Vec<Step>,
     rng: Rng,
@@ -68,8 +69,8 @@ pub(super) struct History {
 }
 
 impl History {
-    /// The steps of this number of random changes. Odd groups begin with an entry, and even groups
-    /// with a snapshot.
+    /// Generates the storage calls for `changes` random changes to a node's state. Odd groups begin
+    /// with an entry, and even groups with a snapshot.
     pub(super) fn generate(group: u64, changes: usize) -> Vec<Step> {
         let mut history = Self::new(group);
         // The first process ends before it has stored a job.
@@ -78,7 +79,8 @@ impl History {
         history.vote();
         history.restart();
         if group.is_multiple_of(2) {
-            // The next indexes need another byte.
+            // End the snapshot just below a power of 256, so that the following indexes need
+            // another byte.
             history.receive_snapshot((1 << (8 * group)) - 3);
         }
         history.append_many(6);
@@ -102,7 +104,7 @@ impl History {
             history.sometimes_restart();
         }
 
-        // More than an engine reads at a time, and several MiB.
+        // Append several MiB, and more entries than a storage engine reads at a time.
         if group == 1 {
             (0..5).for_each(|_| history.append_many(500));
             history.restart();
@@ -178,7 +180,7 @@ impl History {
         self.steps.push(Step::Persist(job));
     }
 
-    /// A new leader replaces uncommitted entries, perhaps with fewer ones.
+    /// Simulates a new leader that replaces uncommitted entries, perhaps with fewer ones.
     fn overwrite(&mut self) {
         let kept = self.random_position().last.index;
         if kept == self.end().last.index {
@@ -216,7 +218,7 @@ impl History {
         if has_later && self.rng.below(2) == 0 {
             self.record(later);
         }
-        // A transfer of the leader arrives late, or twice.
+        // The same snapshot may also arrive from the leader late, or twice.
         if self.rng.below(2) == 0 {
             self.steps.push(Step::SaveSnapshot(snapshot));
         }
@@ -225,7 +227,7 @@ impl History {
         let covered = self
             .positions
             .iter()
-            .filter(|it| it.last.index <= last.index);
+            .filter(|position| position.last.index <= last.index);
         let retained = self.rng.below(3) as usize;
         if let Some(up_to) = covered.rev().nth(retained) {
             self.steps.push(Step::Compact(up_to.last));
@@ -253,14 +255,14 @@ impl History {
         self.steps.push(Step::Persist(job));
     }
 
-    /// A snapshot replaces the log. It ends this far after the commit index, so the old log may be
-    /// longer or shorter.
+    /// Simulates a received snapshot that replaces the log. It ends `distance` entries after the
+    /// commit index, so the old log may be longer or shorter.
     fn receive_snapshot(&mut self, distance: u64) {
         self.enter_term();
         self.hard_state.commit = self.hard_state.commit.plus(distance);
         let snapshot = snapshot_of_membership(self.id_at(self.hard_state.commit));
         self.steps.push(Step::SaveSnapshot(snapshot.clone()));
-        // After a crash before its record, the leader sends it again.
+        // After a crash before the snapshot is recorded, the leader sends it again.
         if self.rng.below(3) == 0 {
             self.restart();
             self.steps.push(Step::SaveSnapshot(snapshot.clone()));
@@ -278,7 +280,7 @@ impl History {
         self.steps.push(Step::Persist(job));
     }
 
-    /// A job with nothing but the hard state, and with that only if it has changed.
+    /// The next job, without entries or a snapshot. It has the hard state only if that has changed.
     fn next_job(&mut self) -> PersistJob {
         let has_changed = self.hard_state != self.stored_hard_state;
         self.stored_hard_state = self.hard_state;
@@ -340,7 +342,7 @@ impl History {
             .expect("the first position always stays")
     }
 
-    /// A position from the commit index to the end of the log.
+    /// A snapshot that ends at a random index between the commit index and the end of the log.
     fn random_position(&mut self) -> Snapshot {
         let uncommitted = self.end().last.index.0 - self.hard_state.commit.0;
         let back = self.rng.below(uncommitted as u32 + 1) as usize;

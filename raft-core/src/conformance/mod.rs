@@ -4,7 +4,9 @@
 //! # use raft_core::MemoryStorage;
 //! # struct MyStorage;
 //! # impl MyStorage {
-//! #     fn open(_: std::path::PathBuf) -> Result<MemoryStorage, raft_core::RecoverError> { Ok(MemoryStorage::default()) }
+//! #     fn open(_: std::path::PathBuf) -> Result<MemoryStorage, raft_core::RecoverError> {
+//! #         Ok(MemoryStorage::default())
+//! #     }
 //! # }
 //! let dir = tempfile::tempdir().unwrap();
 //! raft_core::conformance::check(|group| MyStorage::open(dir.path().join(group.to_string())));
@@ -17,6 +19,7 @@
 //! **The suite cannot simulate power loss**, so it does not detect a missing fsync or a write that
 //! is not atomic. It does not test your state machine either.
 
+// This file compares a storage with the model. `call_generator.rs` generates the calls to both.
 mod history;
 
 use alloc::format;
@@ -31,7 +34,8 @@ use crate::{
 };
 use history::{History, Step, state_of};
 
-/// Not ascending, so that a range without a bound on either side hits another group.
+/// The numbers of the Raft groups to test. They are not ascending, so that a key range that lacks a
+/// bound on either side hits another group.
 const GROUPS: [u64; 4] = [3, 1, 4, 2];
 const CHANGES_PER_GROUP: usize = 100;
 
@@ -42,8 +46,8 @@ const CHANGES_PER_GROUP: usize = 100;
 /// your storage defers its syncs, let `open` sync the previous one.
 ///
 /// # Panics
-/// If the storage fails, or returns something else than it was given. The message names the call,
-/// the difference, and the last step before it. It shows an entry as `index@term`.
+/// If the storage fails, or returns other data than it was given. The message names the call, the
+/// difference, and the last step before it. It shows an entry as `index@term`.
 pub fn check<S: Storage>(mut open: impl FnMut(u64) -> Result<S, S::Error>) {
     let mut checkers = Vec::new();
     for group in GROUPS {
@@ -113,14 +117,14 @@ impl Checker {
         storage
     }
 
-    /// A storage may recover a later snapshot that no job has recorded, as raft-log does. That is
-    /// safe if the log has its last entry.
+    /// Updates the model if the storage has recovered a later snapshot that no job has recorded, as
+    /// raft-log may. That is safe if the log has the snapshot's last entry.
     fn adopt_later_snapshot(&mut self, found: &Recovered) {
         let recorded = self
             .model
             .snapshot
             .as_ref()
-            .map_or(Index::ZERO, |it| it.last.index);
+            .map_or(Index::ZERO, |snapshot| snapshot.last.index);
         if let Some(snapshot) = &found.snapshot
             && snapshot.last.index > recorded
             && self.saved_snapshots.contains(snapshot)
@@ -230,7 +234,7 @@ impl Checker {
         );
     }
 
-    /// Fetches these entries in growing parts, with and without a limit on their size.
+    /// Fetches these entries in growing batches, with and without a limit on their size.
     fn fetch_all(&self, storage: &mut impl Storage, mut from: Index, to: Index) -> Vec<Entry> {
         let mut entries = Vec::new();
         for bytes_max in [1, 1 << 20].into_iter().cycle() {

@@ -6,36 +6,53 @@ use crate::raft::Raft;
 use crate::role::Role;
 use crate::types::NodeId;
 
-/// The election timeouts that a voter adds if its disk or its replication has stalled. It comes
-/// after the voters with other problems.
+/// How many extra election timeouts a voter waits before it campaigns, if its disk or its
+/// replication has stalled. It then campaigns after all voters with lesser problems.
 const STALL_DELAYS: u32 = 4;
+
+/// The election timer: when this node starts an election, and until when it ignores other
+/// candidates.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+pub(crate) struct ElectionTimer {
+    /// The tick at which the election timeout expires. Each message of the leader postpones it.
+    pub(crate) deadline: u64,
+    /// The tick at which this node last heard from the leader.
+    pub(crate) leader_heard_at: u64,
+    /// Whether the driver has lost its connection to the leader since `leader_heard_at`.
+    pub(crate) is_leader_disconnected: bool,
+    /// Whether this node has voted for another candidate, and since then neither heard a leader nor
+    /// reached its own election timeout.
+    pub(crate) has_just_voted: bool,
+}
 
 impl Raft {
     /// Draws the time of the next election from [T, 2T), where T is the configured timeout (paper
     /// §5.2). A node that could not serve all requests as the leader adds multiples of T.
     pub(crate) fn draw_election_timeout(&mut self) {
         let timeout = u64::from(self.config.election_timeout_ticks);
-        self.election_at = self.now + timeout + self.draw_delay();
+        self.election_timer.deadline = self.now + timeout + self.draw_delay();
     }
 
-    /// When this node starts an election, unless it hears a leader before.
+    /// The tick at which this node starts an election, unless it hears from a leader first.
     pub(crate) fn next_election_at(&self) -> u64 {
-        // The timeout gives a leader or another candidate time to be heard. If this node is the
-        // only voter, there is none.
+        // The timeout gives a leader or another candidate time to be heard. A sole voter has
+        // neither, so it campaigns at once.
         let is_alone = self.leader.is_none() && self.membership().is_only_voter(self.me());
         match self.role {
-            Role::Follower if is_alone && self.claim.is_none() => self.now,
-            _ => self.election_at,
+            Role::Follower if is_alone && !self.claim.is_active() => self.now,
+            _ => self.election_timer.deadline,
         }
     }
 
-    /// Draws from [0, T), and adds T for each reason to let other voters go first.
+    /// Draws the random part of the election timeout from [0, T), and adds the penalty of an
+    /// impaired node.
     pub(crate) fn draw_delay(&mut self) -> u64 {
         self.added_timeouts() + self.draw_by_priority(self.config.election_timeout_ticks)
     }
 
-    /// Draws from [0, `span`). Each priority has its own part of that range, and higher ones come
-    /// first. So priorities order the candidates without making the longest wait any longer.
+    /// Draws a random delay from [0, `span`) ticks. Each priority has its own part of that range,
+    /// and higher ones come first. So priorities order the candidates without making the longest
+    /// wait any longer.
     fn draw_by_priority(&mut self, span: u32) -> u64 {
         let random = u64::from(self.rng.below(span));
         // Fast path: each message of a leader gets here, and usually there are no priorities.
@@ -58,32 +75,32 @@ impl Raft {
         voters.filter(|&node| node != self.me().node && Some(node) != self.leader_node())
     }
 
-    /// How many ticks this node waits longer than a healthy voter.
+    /// How many ticks longer than a healthy voter this node waits before it campaigns.
     pub(crate) fn added_timeouts(&self) -> u64 {
         u64::from(self.config.election_timeout_ticks) * u64::from(self.election_delays())
     }
 
-    /// How many timeouts this node waits longer than a healthy voter.
+    /// How many election timeouts longer than a healthy voter this node waits before it campaigns.
     fn election_delays(&self) -> u32 {
-        // As the leader, this node could not serve all requests. Another voter may.
+        // Each of these problems would keep this node from serving some requests as the leader.
         let has_stalled = self.is_driver_stalled() || self.has_just_failed_to_replicate();
         let by_stall = STALL_DELAYS * u32::from(has_stalled);
-        by_stall + u32::from(self.full) + u32::from(self.unusable)
+        by_stall + u32::from(self.disk_full.is_full()) + u32::from(self.usability.is_unusable())
     }
 
     /// Starts an election soon, because the driver has lost its connection to the leader.
     ///
-    /// Until it hears the leader again, this node also grants pre-votes. Only a quorum that has lost
-    /// its connections can depose the leader in this way.
+    /// Until it hears the leader again, this node also grants pre-votes. Only a quorum that has
+    /// lost its connections can depose the leader in this way.
     pub(crate) fn on_leader_presumed_dead(&mut self, least_ticks: u32) {
         if matches!(self.role, Role::Follower) && self.leader.is_some() {
-            self.is_leader_disconnected = true;
+            self.election_timer.is_leader_disconnected = true;
         }
         self.campaign_soon(least_ticks, None);
     }
 
-    /// Shortens the election timeout to slightly more than `least_ticks`. This node does not let
-    /// the voter `behind` go first, whose log is older.
+    /// Shortens the election timeout to slightly more than `least_ticks`. `behind` is a voter with
+    /// an older log, for whose campaign this node does not wait.
     pub(crate) fn campaign_soon(&mut self, least_ticks: u32, behind: Option<NodeId>) {
         // A leader is not waiting for anyone, and a candidate's election is already running.
         if matches!(self.role, Role::Leader(_) | Role::Candidate(_)) {
@@ -91,8 +108,8 @@ impl Raft {
         }
 
         let quarter = (self.config.election_timeout_ticks / 4).max(1);
-        let turn = if self.leader.is_some() && self.is_leader_disconnected {
-            // All followers have noticed this at the same time. They campaign one heartbeat
+        let turn = if self.leader.is_some() && self.election_timer.is_leader_disconnected {
+            // All followers notice the disconnect at the same time. They campaign one heartbeat
             // interval apart, in an order that they all know, so that the vote is not split.
             let is_earlier = |&node: &NodeId| self.campaigns_after(node) && Some(node) != behind;
             self.rivals().filter(is_earlier).count() as u64 * u64::from(self.config.heartbeat_ticks)
@@ -100,11 +117,11 @@ impl Raft {
             self.draw_by_priority(quarter)
         };
 
-        // An impaired voter must come after the next turn.
+        // An impaired voter must campaign later than the healthy voter in the next slot.
         let delay = quarter.max(2 * self.config.heartbeat_ticks);
         let impairment = u64::from(delay) * u64::from(self.election_delays());
         let wait = u64::from(least_ticks) + 1 + turn + impairment;
-        self.election_at = self.election_at.min(self.now + wait);
+        self.election_timer.deadline = self.election_timer.deadline.min(self.now + wait);
     }
 
     /// Whether `rival` comes before this node in the order of candidates after a disconnect.
@@ -113,7 +130,7 @@ impl Raft {
         order(rival) < order(self.me().node)
     }
 
-    /// No leader was heard for an election timeout.
+    /// Handles the expiry of the election timeout: starts a campaign, if this node may.
     pub(crate) fn on_election_timeout(&mut self) {
         // The last term and vote are not on disk yet. Requests of a new campaign would have to wait
         // for them too. If this is a vote for another candidate, give it time to win afterwards.
@@ -122,18 +139,20 @@ impl Raft {
             return;
         }
 
-        self.has_just_voted = false;
+        self.election_timer.has_just_voted = false;
         if self.repeat_vote_requests() {
             return;
         }
 
-        // Without its state machine, a leader could not answer clients. Another voter is faster.
+        // Without its state machine, a leader could not serve clients, so leave the election to
+        // another voter.
         if self.snapshots.replaces_state() {
             self.draw_election_timeout();
             return;
         }
 
-        // Ask first: if the others still hear the leader, only this node's connection has failed.
+        // Begin with `PreVote`: if the other voters still hear from the leader, only this node's
+        // connection has failed.
         if self.may_campaign() {
             self.become_pre_candidate();
             return;

@@ -8,32 +8,73 @@ use core::cmp::Reverse;
 use crate::effect::{AbortReason, Effect, Event};
 use crate::error::TransferError;
 use crate::extensions::health::succession::SlowLeader;
+use crate::membership::Membership;
 use crate::message::{Message, RequestId};
 use crate::raft::Raft;
 use crate::replication::progress::{Mode, Progress};
 use crate::role::{Leadership, Role};
 use crate::types::{MemberId, NodeId, Term};
+use crate::util::small_map::SmallMap;
 
-/// After how many election timeouts a leader that cannot serve all requests tries another transfer.
-/// During each of them, clients cannot write for up to one timeout.
-const RETRY_TIMEOUTS: u64 = 10;
-
-/// The most times that this pause doubles for a member that does not take over.
+/// How often the backoff between leadership transfers to the same member can double.
 const RETRY_DOUBLINGS_MAX: u32 = 4;
 
 /// The last attempt to transfer leadership to a member that has not led since.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub(crate) struct Attempt {
+struct Attempt {
     at: u64,
-    /// How many times the pause after it doubles, because earlier attempts failed too.
+    /// How often the backoff after this attempt is doubled, once for each earlier failed attempt.
     doublings: u32,
 }
 
-/// A transfer in progress.
+/// This node's last attempts to transfer leadership to members that have not led since.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+pub(crate) struct TransferAttempts {
+    by_target: SmallMap<MemberId, Attempt>,
+}
+
+impl TransferAttempts {
+    /// Records an attempt to transfer leadership to `target`, and forgets former members.
+    fn record(&mut self, target: MemberId, membership: &Membership, now: u64) {
+        self.by_target
+            .retain(|&member, _| membership.contains(member));
+        let doublings = self.last(target).map_or(0, |last| last.doublings + 1);
+        let attempt = Attempt {
+            at: now,
+            doublings: doublings.min(RETRY_DOUBLINGS_MAX),
+        };
+        self.by_target.insert(target, attempt);
+    }
+
+    /// Forgets the attempts for `leader`, which has shown that it can win an election.
+    pub(crate) fn forget(&mut self, leader: MemberId) {
+        self.by_target.remove(&leader);
+    }
+
+    /// Whether any attempt was less than `backoff_ticks` ago.
+    pub(crate) fn has_recent(&self, now: u64, pause_ticks: u64) -> bool {
+        self.by_target
+            .values()
+            .any(|last| now - last.at < pause_ticks)
+    }
+
+    /// Whether the backoff for `target` is over. It starts at `backoff_ticks`, and doubles with
+    /// each failed attempt.
+    pub(crate) fn may_retry(&self, target: MemberId, now: u64, pause_ticks: u64) -> bool {
+        self.last(target)
+            .is_none_or(|last| now - last.at >= pause_ticks << last.doublings)
+    }
+
+    fn last(&self, target: MemberId) -> Option<Attempt> {
+        self.by_target.get(&target).copied()
+    }
+}
+
+/// A leadership transfer in progress.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct Transfer {
     pub(crate) to: MemberId,
-    /// When the leader gives up.
+    /// The tick at which the leader aborts the transfer.
     until: u64,
     /// When the last `TimeoutNow` was sent.
     requested_at: Option<u64>,
@@ -44,10 +85,10 @@ pub(crate) struct Transfer {
 impl Raft {
     /// Transfers leadership to `to`, or to the best voter if `to` is none. Returns the target.
     ///
-    /// The best voter has answered recently, [reaches a quorum](Raft::report_silences), is open to
-    /// clients, has free disk space, has all committed entries, has had no stall of its disk, has
-    /// not failed to take over, has the highest priority, is not [slow](Raft::set_delays), has the
-    /// fastest disk, and has the longest log, in this order.
+    /// The best voter has responded recently, [reaches a quorum](Raft::report_silences), is
+    /// reachable by clients, has free disk space, has all committed entries, has had no stall of
+    /// its disk, has not failed to take over, has the highest priority, is not
+    /// [slow](Raft::set_delays), has the fastest disk, and has the longest log, in this order.
     ///
     /// The leader rejects proposals and membership changes until the target takes over, for at most
     /// an election timeout. It still serves reads. If the transfer fails,
@@ -62,8 +103,8 @@ impl Raft {
                 return Err(TransferError::NotLeader { leader });
             };
 
-            // A client may repeat its request. Changing the target now would waste the time that
-            // the first one needed.
+            // A client may repeat its request. Changing the target now would waste the time already
+            // spent on the first target.
             if let Some(transfer) = leadership.transfer {
                 return match to {
                     Some(node) if node != transfer.to.node => {
@@ -86,8 +127,8 @@ impl Raft {
     /// could take over now. These voters respond, keep up with the log, and have no problem that
     /// would make them give up leadership again.
     ///
-    /// The core never transfers leadership because of a priority. A driver can do that, when a voter
-    /// has been in this list for so long that it is unlikely to fail again.
+    /// The core never transfers leadership because of a priority. A driver can do that, when a
+    /// voter has been in this list for so long that it is unlikely to fail again.
     pub fn preferred_leaders(&self) -> impl Iterator<Item = NodeId> {
         let priority = |node| self.membership().priority(node);
         let own = priority(self.me().node);
@@ -119,7 +160,8 @@ impl Raft {
             return Err(TransferError::UnknownNode(node));
         };
 
-        // In a joint membership, a voter that is only in the old half is about to lose its vote.
+        // In a joint configuration, a voter that is only in the old configuration is about to lose
+        // its vote.
         if !self.membership().voters().contains(&node) {
             return Err(TransferError::NotAVoter(node));
         }
@@ -154,7 +196,8 @@ impl Raft {
         self.best_transfer_target_where(|_| true)
     }
 
-    /// The best voter that has answered within an election timeout and meets the condition.
+    /// The best target for a leadership transfer among the voters that have responded within an
+    /// election timeout and meet `condition`.
     pub(crate) fn best_transfer_target_where(
         &self,
         condition: impl Fn(&Progress) -> bool,
@@ -179,11 +222,11 @@ impl Raft {
                     // A priority must not select a target that first needs many entries.
                     peer.match_index >= self.commit,
                     Reverse(peer.stalls.longest()),
-                    // After a failure, try each of the others first.
-                    Reverse(self.last_attempt(peer.member).map(|last| last.at)),
+                    // After a failed transfer to this peer, try each of the other voters first.
+                    Reverse(self.transfer_attempts.last(peer.member).map(|last| last.at)),
                     member.map_or(0, |member| member.priority),
-                    !leadership.slow.contains_key(&peer.member.node),
-                    // It may seem fast only because it has less work now.
+                    !leadership.slow.contains(peer.member.node),
+                    // A former slow leader may seem fast only because a follower has less work.
                     self.slow_predecessor() != Some(peer.member.node),
                     // A disk that was not measured must not seem to be the fastest.
                     peer.delays.sync_micros.is_some(),
@@ -195,20 +238,11 @@ impl Raft {
             .map(|peer| peer.member)
     }
 
-    fn last_attempt(&self, to: MemberId) -> Option<Attempt> {
-        self.transfer_attempts.get(&to).copied()
-    }
-
-    fn start_transfer(&mut self, to: MemberId, leaving: bool) {
-        let membership = self.memberships.current();
+    /// Starts a leadership transfer to `to`. With `must_step_down`, this leader steps down even if
+    /// the transfer fails.
+    pub(crate) fn start_transfer(&mut self, to: MemberId, leaving: bool) {
         self.transfer_attempts
-            .retain(|&member, _| membership.contains(member));
-        let doublings = self.last_attempt(to).map_or(0, |last| last.doublings + 1);
-        let attempt = Attempt {
-            at: self.now,
-            doublings: doublings.min(RETRY_DOUBLINGS_MAX),
-        };
-        self.transfer_attempts.insert(to, attempt);
+            .record(to, self.memberships.current(), self.now);
 
         let until = self.now + u64::from(self.config.election_timeout_ticks);
         if let Some(leadership) = self.leadership() {
@@ -235,14 +269,14 @@ impl Raft {
             Some(transfer) => transfer.leaving = true,
             None => match self.best_transfer_target() {
                 Some(to) => self.start_transfer(to, true),
-                // No voter answers, so nobody can take over yet.
+                // No voter responds, so there is no target for a transfer.
                 None => self.become_follower(self.term, None),
             },
         }
     }
 
-    /// Asks the target to start an election, as soon as it has the whole log. Otherwise it might
-    /// lose.
+    /// Sends `TimeoutNow` to the transfer's target once the target has the whole log, without which
+    /// it might lose the election.
     pub(crate) fn flush_transfer(&mut self) {
         let last = self.log.last().index;
         let now = self.now;
@@ -277,8 +311,8 @@ impl Raft {
         self.send(to, Message::TimeoutNow { id, slow }, None);
     }
 
-    /// Asks the best voter that has the whole log and meets the condition to start an election, for
-    /// a leader that is about to step down. This avoids an election timeout without a leader.
+    /// Sends `TimeoutNow` to the best voter that has the whole log and meets `condition`, for a
+    /// leader that is about to step down. This avoids an election timeout without a leader.
     pub(crate) fn transfer_at_once(&mut self, condition: impl Fn(&Progress) -> bool) {
         let last = self.log.last().index;
         // There is no time to send missing entries.
@@ -288,50 +322,8 @@ impl Raft {
         }
     }
 
-    /// Transfers leadership if this node's disk is full, if clients cannot connect to it, or if it
-    /// is slow, and another voter can serve more requests. If the transfer fails, this node
-    /// continues to lead.
-    pub(crate) fn transfer_if_impaired(&mut self) {
-        let is_free = self
-            .leadership()
-            .is_some_and(|leadership| leadership.transfer.is_none());
-        let slow = self.is_slow_leader() && !self.must_stay();
-        if !is_free || !(self.full || self.unusable || slow) {
-            return;
-        }
-
-        // This also counts attempts in earlier terms. The target may have deposed this node without
-        // winning, and would do so again.
-        let pause = RETRY_TIMEOUTS * u64::from(self.config.election_timeout_ticks);
-        let is_recent = |last: &Attempt| self.now - last.at < pause;
-        if self.transfer_attempts.values().any(is_recent) {
-            return;
-        }
-
-        let may_retry = |last: Attempt| self.now - last.at >= pause << last.doublings;
-        let to = self.best_transfer_target_where(|peer| {
-            // The target must have none of the problems that this node does not have. Otherwise
-            // nodes with different problems would depose each other forever.
-            let unusable = peer.unusable.unwrap_or(true);
-            let is_worse = (peer.full && !self.full) || (unusable && !self.unusable);
-            let is_healthier = (self.full && !peer.full) || (self.unusable && !unusable);
-            let is_faster = slow && self.compare(self.delays, peer.delays).is_some();
-
-            !is_worse
-                && (is_healthier || is_faster)
-                // It needs only entries that are in flight, so clients do not wait long. Under
-                // load, a slower peer never has all committed entries.
-                && peer.mode == Mode::Replicate
-                && peer.next_index > self.commit
-                && self.last_attempt(peer.member).is_none_or(may_retry)
-        });
-
-        if let Some(to) = to {
-            self.start_transfer(to, false);
-        }
-    }
-
-    /// Gives up a transfer that takes too long, and repeats a `TimeoutNow` that may be lost.
+    /// Aborts a leadership transfer that takes too long, and repeats a `TimeoutNow` that may be
+    /// lost.
     pub(crate) fn on_transfer_tick(&mut self) {
         let Role::Leader(leadership) = &self.role else {
             return;
@@ -341,9 +333,10 @@ impl Raft {
         };
 
         // The target ignores a `TimeoutNow` that arrives after a newer heartbeat. So each heartbeat
-        // makes another one necessary.
+        // makes another `TimeoutNow` necessary.
         let heartbeat_due = self.now >= leadership.heartbeat_at;
-        // Read rounds postpone the regular heartbeat, so its time alone might never come.
+        // Read rounds postpone the regular heartbeat, so the `TimeoutNow` is also repeated by its
+        // own age.
         let interval = u64::from(self.config.heartbeat_ticks);
         let request_is_old = transfer
             .requested_at
@@ -354,14 +347,17 @@ impl Raft {
             self.abort_transfer(AbortReason::TimedOut);
         } else if heartbeat_due || request_is_old {
             let leadership = self.leadership();
-            if let Some(transfer) = leadership.and_then(|l| l.transfer.as_mut()) {
+            if let Some(transfer) = leadership.and_then(|leadership| leadership.transfer.as_mut()) {
                 transfer.requested_at = None;
             }
         }
     }
 
     fn abort_transfer(&mut self, why: AbortReason) {
-        let Some(transfer) = self.leadership().and_then(|l| l.transfer.take()) else {
+        let Some(transfer) = self
+            .leadership()
+            .and_then(|leadership| leadership.transfer.take())
+        else {
             return;
         };
 
@@ -373,13 +369,13 @@ impl Raft {
         if transfer.leaving {
             self.become_follower(self.term, None);
         } else {
-            // During the transfer, a joint membership may have been committed, but could not be
+            // During the transfer, a joint configuration may have been committed, but could not be
             // left.
             self.continue_change();
         }
     }
 
-    /// This node has stopped leading. Reports a transfer that had not reached its target yet.
+    /// Reports a transfer as aborted if this node has stepped down before it sent `TimeoutNow`.
     pub(crate) fn note_transfer_ended(&mut self, leadership: &Leadership) {
         if let Some(transfer) = leadership.transfer
             && transfer.requested_at.is_none()
@@ -393,8 +389,8 @@ impl Raft {
 
     // ---- the target ----
 
-    /// The leader asks this node to take over. It starts an election without pre-votes, and marks
-    /// its requests, so that voters do not refuse them because they still hear the leader.
+    /// Handles `TimeoutNow`: starts an election without pre-votes. Its `RequestVote` is marked as a
+    /// transfer, so that voters grant it although they still hear from the leader.
     pub(crate) fn on_timeout_now(
         &mut self,
         from: MemberId,
@@ -412,11 +408,12 @@ impl Raft {
             && votes
             // The leader may not know yet that this node has lost entries.
             && self.is_up_to_date(self.log.last())
-            // Without its state machine, a leader could not answer clients.
+            // Without its state machine, a leader could not serve clients.
             && !self.snapshots.replaces_state()
             && !self.is_driver_stalled()
             && matches!(self.role, Role::Follower)
-            // The requests would have to wait for the disk, and might leave too late.
+            // With a pending write of the term or vote, `RequestVote` would wait for the disk, and
+            // might leave too late.
             && self.pending_writes.state_job().is_none()
         {
             self.become_candidate(true);

@@ -1,8 +1,8 @@
 //! The newest log entries, in memory.
 //!
-//! They are stored in shared chunks. The appends to all peers, the disk write and the state machine
-//! can then use the same memory. Entries that were appended one by one become a chunk when they are
-//! first needed.
+//! The entries are stored in shared chunks. The `AppendEntries` requests to all peers, the disk
+//! write and the state machine can then use the same memory. Entries that were appended one by one
+//! become a chunk when they are first needed.
 
 use alloc::collections::VecDeque;
 use alloc::vec::Vec;
@@ -13,16 +13,16 @@ use crate::log::entries::Entries;
 use crate::log::entry::Entry;
 use crate::types::Index;
 
-/// The largest size of a chunk that consists of single appends. This is also the default size of an
-/// append, so that one chunk is enough for each.
+/// The maximum size of a chunk of individually appended entries. It equals the default size limit
+/// of an `AppendEntries` request, so that one chunk is enough for each request.
 ///
 /// Memory is freed in whole chunks, so the cache can exceed its limit by this much.
 const CHUNK_BYTES_MAX: usize = 1 << 20;
 
-/// The number of chunks at the end that are searched one by one.
+/// The number of newest chunks that a lookup scans linearly, before it uses binary search.
 const NEAR: usize = 8;
 
-/// Entries that were added together, at least one.
+/// A non-empty run of cached entries that share one allocation.
 #[derive(Clone)]
 struct Chunk {
     first: Index,
@@ -30,13 +30,14 @@ struct Chunk {
     bytes: usize,
 }
 
+/// The newest entries of the log, in chunks that can be shared without copying.
 #[derive(Clone, Default)]
 pub(crate) struct LogCache {
     chunks: VecDeque<Chunk>,
-    /// The entries after the chunks, which will become the next one.
+    /// The entries after the chunks, which will become the next chunk.
     open: Vec<Entry>,
     open_bytes: usize,
-    /// The size of all entries.
+    /// The total size of all cached entries.
     bytes: usize,
 }
 
@@ -45,7 +46,7 @@ fn bytes_of(entries: &[Entry]) -> usize {
 }
 
 impl Chunk {
-    /// The number of its entries before `index`.
+    /// The number of the chunk's entries before `index`.
     fn count_before(&self, index: Index) -> usize {
         let count = usize::try_from(index.0.saturating_sub(self.first.0));
         count.map_or(self.entries.count(), |count| {
@@ -53,18 +54,18 @@ impl Chunk {
         })
     }
 
-    /// The index after its last entry.
+    /// The index after the chunk's last entry.
     fn end(&self) -> Index {
         Index(self.first.0 + self.entries.count() as u64)
     }
 
-    /// Whether it starts at `from`, and neither exceeds `to` nor `bytes_max`.
+    /// Whether the chunk starts at `from`, and neither exceeds `to` nor `bytes_max`.
     #[inline]
     fn fits(&self, from: Index, to: Index, bytes_max: usize) -> bool {
         self.first == from && self.end().0 <= to.0 + 1 && self.bytes <= bytes_max
     }
 
-    /// Removes its first `count` entries, and returns their size.
+    /// Removes the chunk's first `count` entries, and returns their size.
     fn skip(&mut self, count: usize) -> usize {
         let removed = bytes_of(self.entries.get(..count).unwrap_or_default());
         self.first = Index(self.first.0 + count as u64);
@@ -109,7 +110,7 @@ impl LogCache {
         });
     }
 
-    /// Turns the open entries into a chunk.
+    /// Turns the individually appended entries into a chunk, if there are any.
     #[inline]
     fn close(&mut self) {
         if !self.open.is_empty() {
@@ -139,7 +140,7 @@ impl LogCache {
 
     /// The position of the chunk that contains `index`.
     fn position(&self, index: Index) -> Option<usize> {
-        // Fast path: usually it is one of the newest.
+        // Fast path: the index is usually in one of the newest chunks.
         let count = self.chunks.len();
         for at in (count.saturating_sub(NEAR)..count).rev() {
             let chunk = self.chunks.get(at)?;
@@ -152,8 +153,8 @@ impl LogCache {
         after.checked_sub(1)
     }
 
-    /// See [`Log::slice`](crate::log::Log::slice). If one chunk has all the entries, nothing is
-    /// copied.
+    /// Returns the entries from `from` to `to`, as [`Log::slice`](crate::log::Log::slice)
+    /// describes. If one chunk has all the entries, nothing is copied.
     #[inline]
     pub(crate) fn slice(
         &mut self,
@@ -163,7 +164,7 @@ impl LogCache {
     ) -> Option<(Entries, usize)> {
         self.close();
 
-        // Fast path: usually it is the newest chunk.
+        // Fast path: the slice is usually the newest chunk.
         let newest = self.chunks.back()?;
         if newest.fits(from, to, bytes_max) {
             return Some((newest.entries.clone(), newest.bytes));
@@ -174,8 +175,8 @@ impl LogCache {
 
     #[inline(never)]
     fn slice_older(&self, from: Index, to: Index, bytes_max: usize) -> Option<(Entries, usize)> {
-        // Often it is the chunk before: a follower learns with one append that the last one is
-        // committed.
+        // The slice is often the second newest chunk: each `AppendEntries` tells a follower that
+        // the entries of the previous one are committed.
         let before = self.chunks.get(self.chunks.len().wrapping_sub(2));
         if let Some(before) = before
             && before.end() > to
@@ -247,8 +248,13 @@ impl LogCache {
             });
         }
 
-        let after = self.chunks.range(at + 1..).flat_map(|chunk| &chunk.entries);
-        let mut after = after.take_while(&mut fits).cloned().peekable();
+        let mut after = self
+            .chunks
+            .range(at + 1..)
+            .flat_map(|chunk| &chunk.entries)
+            .take_while(&mut fits)
+            .cloned()
+            .peekable();
         let entries = match after.peek() {
             None => part,
             Some(_) => part.into_iter().chain(after).collect::<Vec<Entry>>().into(),
@@ -291,7 +297,7 @@ impl LogCache {
     pub(crate) fn truncate(&mut self, from: Index) {
         self.close();
 
-        // First, the chunks that lie completely after the index.
+        // First remove the chunks that lie completely after the index.
         while let Some(chunk) = self.chunks.back()
             && chunk.first >= from
         {
@@ -314,7 +320,7 @@ impl LogCache {
         self.trim(up_to, 0);
     }
 
-    /// Removes the oldest entries until the rest has at most `bytes_max` bytes. Keeps everything
+    /// Evicts the oldest entries until the rest has at most `bytes_max` bytes. Keeps everything
     /// after `up_to`.
     pub(crate) fn trim(&mut self, up_to: Index, bytes_max: usize) {
         if self.bytes <= bytes_max {
@@ -334,7 +340,7 @@ impl LogCache {
                 continue;
             }
 
-            // Only a part of this chunk has to go.
+            // Only a part of this chunk has to be evicted.
             let mut excess = self.bytes - bytes_max;
             let removed = oldest.entries.iter().take_while(|entry| {
                 let remove = excess > 0 && entry.id.index <= up_to;

@@ -1,4 +1,5 @@
-//! A list of entries that the log, the appends, the disk write and the state machine can share.
+//! A list of entries that the log cache, `AppendEntries` requests, the disk write and the state
+//! machine can share.
 
 use alloc::boxed::Box;
 use alloc::sync::Arc;
@@ -12,16 +13,16 @@ use crate::log::entry::Entry;
 /// allocates memory.
 ///
 /// It dereferences to a slice. Iterating by value clones each entry, but shares the payloads.
-// It has only two words, because every envelope contains it.
+// The type is only two words large, because every envelope contains it.
 #[derive(Clone)]
 pub struct Entries {
     all: Option<Arc<Memory>>,
-    /// The part of `all` that belongs to this list.
+    /// The range of the shared entries that belongs to this list.
     part: Part,
 }
 
-/// The start and the end of a part, in one number. A value of two words is passed in registers.
-/// With three, it would go through memory, which was measurably slower.
+/// The start and the end of a range, packed into one word. That keeps `Entries` at two words, which
+/// are passed in registers. With three, it would go through memory, which was measurably slower.
 #[derive(Clone, Copy)]
 struct Part(u64);
 
@@ -41,7 +42,8 @@ impl Part {
     }
 }
 
-/// The shared memory. A single entry, the most common case, needs no separate allocation.
+/// The entries that several lists share. A single entry, the most common case, needs no separate
+/// allocation.
 enum Memory {
     One(Entry),
     Many(Box<[Entry]>),
@@ -57,7 +59,7 @@ impl Memory {
 }
 
 impl Entries {
-    /// No entries.
+    /// The empty list.
     pub const NONE: Self = Self {
         all: None,
         part: Part::NONE,

@@ -1,7 +1,14 @@
-//! The log as the core knows it: the terms of all entries, and the newest entries themselves.
+//! The core's in-memory view of the log: the terms of all entries, and the newest entries
+//! themselves.
 //!
 //! The terms are stored as runs of equal terms. They are enough for every consistency check, and
 //! need little memory. The driver reads older entries from disk.
+//!
+//! - This file: `Log`, which has the terms for the consistency check (paper §5.3).
+//! - `entry.rs`: a log entry and its payload.
+//! - `entries.rs`: a list of entries that messages and jobs share without copying.
+//! - `cache.rs`: the newest entries, in memory.
+//! - `entry_sizes.rs`: the number of bytes between two indexes, for compaction.
 
 pub(crate) mod cache;
 pub(crate) mod entries;
@@ -15,16 +22,17 @@ use crate::log::entries::Entries;
 use crate::log::entry::{Entry, Payload};
 use crate::types::{Index, LogId, Term};
 
-/// The most terms that a log remembers after their entries were compacted.
+/// The maximum number of terms whose bounds a log remembers after their entries were compacted.
 const COMPACTED_TERMS_MAX: usize = 8;
 
+/// The terms of all entries in the log, and a cache of the newest entries.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct Log {
     /// The last compacted entry, right before the first one of the log.
     base: LogId,
     last: LogId,
-    /// The first index and the term of each run, in ascending order. They cover all entries after
-    /// the base.
+    /// The first index and the term of each run of entries with equal terms, in ascending order.
+    /// They cover all entries after the base.
     runs: Vec<(Index, Term)>,
     /// The first known entry of each of the last terms that this process has compacted.
     compacted_terms: Vec<LogId>,
@@ -33,7 +41,7 @@ pub(crate) struct Log {
 }
 
 impl Log {
-    /// A log that starts after `base`.
+    /// Creates an empty log that starts after `base`.
     pub(crate) fn empty(base: LogId) -> Self {
         Self {
             base,
@@ -44,10 +52,10 @@ impl Log {
         }
     }
 
-    /// A log that was read from disk.
+    /// Creates the log of a restarted node from its runs of equal terms.
     ///
-    /// If the runs are invalid, returns where the first wrong run begins, and where the one before
-    /// it does.
+    /// If the runs are invalid, returns the first index of the first wrong run, and that of the run
+    /// before it.
     pub(crate) fn from_runs(
         base: LogId,
         runs: Vec<(Index, Term)>,
@@ -109,7 +117,7 @@ impl Log {
 
     /// The term of the entry at `index`. None before the base and after the last entry.
     pub(crate) fn term_at(&self, index: Index) -> Option<Term> {
-        // Fast path: most questions are about the newest entry.
+        // Fast path: most lookups are for the newest entry.
         if index == self.last.index {
             return Some(self.last.term);
         }
@@ -120,7 +128,7 @@ impl Log {
             return None;
         }
 
-        // Most other questions are about entries of the current term.
+        // Most other lookups are for entries of the current term.
         if let Some(&(first, term)) = self.runs.last()
             && first <= index
         {
@@ -236,7 +244,7 @@ impl Log {
         self.base = LogId { index: up_to, term };
     }
 
-    /// Remembers where the first `count` runs begin.
+    /// Remembers the first entries of the first `count` runs, which are about to be compacted.
     fn remember_terms(&mut self, count: usize) {
         let terms = &mut self.compacted_terms;
         let runs = self.runs.iter().take(count);
@@ -247,7 +255,8 @@ impl Log {
 
     /// The first and the last known entry of each compacted term that is remembered.
     ///
-    /// The base is left out. Probes ask about it, and its refusal would count as their answer.
+    /// The base is left out. Probes test that entry too, so a rejection of it would be taken for
+    /// the response to a probe.
     pub(crate) fn compacted_term_bounds(&self) -> Vec<LogId> {
         let mut bounds = Vec::new();
         for (position, &first) in self.compacted_terms.iter().enumerate() {
@@ -297,7 +306,7 @@ impl Log {
         entry.is_none_or(|entry| matches!(entry.payload, Payload::Command(_)))
     }
 
-    /// Removes the oldest entries from memory until the rest has at most `bytes_max` bytes. Keeps
+    /// Evicts the oldest entries from the cache until the rest has at most `bytes_max` bytes. Keeps
     /// everything after `up_to`.
     pub(crate) fn trim(&mut self, up_to: Index, bytes_max: usize) {
         self.cache.trim(up_to, bytes_max);
@@ -322,7 +331,7 @@ mod tests {
         log
     }
 
-    /// The follower suggests the last entry that the leader may have.
+    /// After a conflict, the follower's hint is the last entry that the leader may have.
     #[test]
     fn conflict_search() {
         let log = log(&[3, 3, 4, 4, 4]);
@@ -392,7 +401,7 @@ mod tests {
         assert_eq!(
             log.term_at(Index(1)),
             Some(Term(1)),
-            "terms are known of all of it"
+            "the terms of evicted entries stay known"
         );
     }
 

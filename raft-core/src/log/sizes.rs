@@ -1,5 +1,5 @@
-//! Measures how many bytes of entries lie between two indexes. This limits by size what stays in
-//! the log before a snapshot.
+//! Measures how many bytes of entries lie between two indexes. Compaction uses this to limit the
+//! size of the entries that it retains before a snapshot.
 //!
 //! Only some positions are stored, so the memory does not depend on the length of the log. Results
 //! are rounded to the next position.
@@ -8,15 +8,17 @@ use alloc::collections::VecDeque;
 
 use crate::types::Index;
 
-/// Sizes of the applied entries. Entries from before the measurement count as too large to keep.
+/// The cumulative size of the applied entries, sampled at some indexes. Entries from before the
+/// measurement count as too large to keep.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct LogSizes {
-    /// Some positions, in ascending order. Never empty.
+    /// The sampled positions, in ascending order. Never empty.
     positions: VecDeque<Position>,
     /// The last measured entry.
     end: Position,
 }
 
+/// A log index with the cumulative size of the entries up to it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 struct Position {
     index: Index,
@@ -60,12 +62,13 @@ impl LogSizes {
         }
     }
 
-    /// The first stored position after which at most `bytes_max` of entries lie, up to `end`.
+    /// The lowest sampled index for which the entries after it, up to `end`, have at most
+    /// `bytes_max` bytes.
     pub(crate) fn first_within(&self, end: Index, bytes_max: usize) -> Index {
-        let known = self.positions.iter().find(|it| it.index >= end);
+        let known = self.positions.iter().find(|position| position.index >= end);
         let total = known.unwrap_or(&self.end).bytes;
 
-        let fits = |it: &&Position| total.saturating_sub(it.bytes) <= bytes_max as u64;
+        let fits = |position: &&Position| total.saturating_sub(position.bytes) <= bytes_max as u64;
         let first = self.positions.iter().find(fits);
         first.map_or(end, |first| first.index.min(end))
     }
@@ -89,8 +92,8 @@ mod tests {
     use proptest::prelude::*;
 
     proptest! {
-        /// Compares the result with the exact sizes. It fits, and less than a step and a job of
-        /// space is unused. F-O9.
+        /// Compares the result with the exact sizes. The retained entries fit the limit, and leave
+        /// less than one step and one job of it unused. F-O9.
         #[test]
         fn as_a_plain_list(
             jobs in prop::collection::vec(prop::collection::vec(1usize..50, 1..5), 1..30),

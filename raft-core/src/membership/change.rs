@@ -1,4 +1,4 @@
-//! Membership changes through a joint membership (paper §6, thesis §4.3).
+//! Membership changes by joint consensus (paper §6, thesis §4.3).
 //!
 //! Three rules keep changes safe. The leader must have committed an entry of its own term. Only one
 //! change runs at a time. And each membership must be committed before the next one is appended.
@@ -192,11 +192,11 @@ impl MembershipParts {
     }
 }
 
-/// A change that this leader has accepted, and not completed yet.
+/// A membership change that this leader has accepted, and not completed yet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct OpenChange {
     pub(crate) number: u64,
-    /// Its newest log entry: the joint membership, or the final one.
+    /// The newest log entry of the change: the joint configuration, or the final one.
     at: LogId,
 }
 
@@ -256,7 +256,7 @@ impl Raft {
 
         let actual = self.memberships.current_at();
         let in_progress = self.membership().is_joint() || actual.index > self.commit;
-        // The joint membership of one change must not become the start of the next.
+        // The joint configuration of one change must not become the start of the next.
         if in_progress {
             return Err(ChangeError::UnderWay { at: actual });
         }
@@ -270,7 +270,8 @@ impl Raft {
         Ok(())
     }
 
-    /// The membership to append for `change`: the requested one, or a joint one that leads to it.
+    /// The membership to append for `change`: the requested one, or a joint configuration that
+    /// leads to it.
     pub(crate) fn next_membership(
         &self,
         change: MembershipChange,
@@ -289,11 +290,13 @@ impl Raft {
 
         // Direct changes between different sets of voters could lead to two disjoint majorities
         // (paper §6, fig. 10).
-        let next = self.membership().joint_with(target);
-        let next = next.map_err(ChangeError::Membership)?;
+        let next = self
+            .membership()
+            .joint_with(target)
+            .map_err(ChangeError::Membership)?;
 
-        // Replaced voters never answer. If the others are no majority of the old voters, the joint
-        // membership could never be committed.
+        // Replaced voters never respond. If the others are no majority of the old voters, the joint
+        // configuration could never be committed.
         let remaining = next.outgoing().len();
         let replaced = next.replaced().len();
         if remaining < quorum::majority(remaining + replaced) && replaced > 0 {
@@ -342,10 +345,13 @@ impl Raft {
         });
         self.adopt_membership();
 
-        // CheckQuorum counts the new voters from now on. They get a full timeout to answer.
+        // CheckQuorum counts the new voters from now on. They get a full timeout to respond.
         let now = self.now;
         for voter in new_voters {
-            if let Some(peer) = self.leadership().and_then(|l| l.peers.get_mut(&voter.node)) {
+            if let Some(peer) = self
+                .leadership()
+                .and_then(|leadership| leadership.peers.get_mut(&voter.node))
+            {
                 peer.heard_at = now;
             }
         }
@@ -355,8 +361,8 @@ impl Raft {
         id
     }
 
-    /// Updates the leader's data about its peers to the membership in force. Nodes that have left
-    /// it receive nothing more (`removed_members.rs`).
+    /// Adds and removes the leader's replication progress and catch-up rounds to match the
+    /// membership in force. Nodes that have left it receive nothing more (`removed_members.rs`).
     pub(crate) fn adopt_membership(&mut self) {
         let me = self.me();
         let now = self.now;
@@ -403,32 +409,37 @@ impl Raft {
             return;
         };
 
-        // Leaving a joint membership before it is committed could let either half decide alone. A
-        // new leader must first commit an entry of its own term, or two majorities could decide.
+        // Leaving a joint configuration before it is committed could let the old or the new voters
+        // decide alone. A new leader must first commit an entry of its own term, or two majorities
+        // could decide.
         if at.index > commit || commit < leadership.term_start {
             return;
         }
 
         if joint {
             // Another entry would make the transfer's target lose its election, because the voters'
-            // logs would be newer. The target leaves the joint membership when it leads. If the
+            // logs would be newer. The target leaves the joint configuration when it leads. If the
             // transfer fails, this leader does (thesis §3.10).
             if leadership.transfer.is_some() {
                 return;
             }
 
-            // Both halves have the joint membership, so the new voters can decide alone (paper §6).
+            // The old and the new voters both have the joint configuration, so the new voters can
+            // decide alone (paper §6).
             let next = self.membership().leave_joint();
             let left_at = self.append_membership(next);
             // The change is complete when this second entry is committed.
-            if let Some(change) = self.leadership().and_then(|l| l.change.as_mut()) {
+            if let Some(change) = self
+                .leadership()
+                .and_then(|leadership| leadership.change.as_mut())
+            {
                 change.at = left_at;
             }
             return;
         }
 
-        // The client hears of the result only now. The joint membership could still have been
-        // truncated.
+        // Report the outcome only for the final membership. The joint configuration could still
+        // have been truncated.
         if let Some(change) = leadership
             .change
             .take_if(|change| change.at.index <= commit)

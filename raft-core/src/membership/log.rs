@@ -6,12 +6,13 @@ use alloc::vec::Vec;
 use crate::membership::Membership;
 use crate::types::{Index, LogId, MemberId, NodeId};
 
+/// The memberships that may still be needed, each with the id of its log entry.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct MembershipLog {
     /// The memberships with their log entries, in ascending order. The first one was in force at
     /// the last entry that was handed out to apply.
     entries: Vec<(LogId, Membership)>,
-    /// A copy of the last one, because every input needs it. Empty on a node that knows no
+    /// A copy of the newest membership, because every input needs it. Empty on a node that knows no
     /// membership.
     current: (LogId, Membership),
 }
@@ -95,13 +96,13 @@ impl MembershipLog {
         self.update_current();
     }
 
-    /// The log was truncated from `from` on.
+    /// Removes the memberships from index `from` on, because the log was truncated there.
     pub(crate) fn truncate(&mut self, from: Index) {
         self.entries.retain(|&(at, _)| at.index < from);
         self.update_current();
     }
 
-    /// A snapshot with this membership has replaced the log.
+    /// Replaces all memberships with that of a snapshot that has replaced the log.
     pub(crate) fn reset(&mut self, at: LogId, membership: Membership) {
         self.entries.clear();
         self.entries.push((at, membership));
@@ -113,7 +114,8 @@ impl MembershipLog {
         self.entries.iter().rev().find(|(at, _)| at.index <= index)
     }
 
-    /// Whether [`forget_before`](Self::forget_before) may have something to do.
+    /// Whether memberships before the current one are stored, which
+    /// [`forget_before`](Self::forget_before) may remove.
     #[inline]
     pub(crate) fn holds_older(&self) -> bool {
         self.entries.len() > 1

@@ -1,7 +1,14 @@
 //! The members of a cluster, and which of them vote.
 //!
-//! Every membership is checked when it is created, wherever it comes from. A joint one contains
-//! everything that is needed to leave it.
+//! Every membership is checked when it is created, wherever it comes from. A joint configuration
+//! contains everything that is needed to leave it.
+//!
+//! - This file: `Membership`, which the paper calls the configuration (§6).
+//! - `quorum.rs`: counts majorities, also during joint consensus.
+//! - `log.rs`: the memberships in the log, and which of them is in force (thesis §4.1).
+//! - `change.rs`: membership changes by joint consensus (paper §6).
+//! - `promotion.rs`: promotes learners that have caught up (thesis §4.2.1).
+//! - `removed_members.rs`: tells nodes that they were removed.
 
 pub(crate) mod change;
 pub(crate) mod log;
@@ -26,7 +33,7 @@ pub struct Member {
     /// Data for the driver, such as an address. The core ignores it. At most
     /// [`Membership::CONTEXT_BYTES_MAX`] bytes.
     ///
-    /// A node may have to answer nodes that are not in its membership. See [rules for the
+    /// A node may have to respond to nodes that are not in its membership. See [rules for the
     /// driver](crate#rules-for-the-driver).
     pub context: Bytes,
     /// Voters with a higher priority are preferred as leaders. The default is 0.
@@ -68,6 +75,7 @@ impl fmt::Debug for Member {
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Membership(Arc<Lists>);
 
+/// The content of a [`Membership`], which its clones share.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 struct Lists {
     members: SmallMap<NodeId, Member>,
@@ -156,7 +164,7 @@ impl Membership {
     /// The maximum size of a member's context, in bytes.
     pub const CONTEXT_BYTES_MAX: usize = 1024;
 
-    /// The membership of a node that does not know any.
+    /// The empty membership of a joining node that has not received one yet.
     pub(crate) fn none() -> Self {
         Self(Arc::default())
     }
@@ -200,7 +208,7 @@ impl Membership {
             }
         }
 
-        // Nothing could be committed any more, not even a better membership.
+        // Without voters, nothing could be committed, not even a better membership.
         if parts.voters.is_empty() {
             return Err(MembershipError::NoVoter);
         }
@@ -215,7 +223,7 @@ impl Membership {
             removed: parts.removed,
         };
 
-        // Sorted, so that memberships with the same content are equal.
+        // Sort the lists, so that memberships with the same content are equal.
         lists.replaced.sort_unstable();
         lists.voters.sort_unstable();
         lists.outgoing.sort_unstable();
@@ -364,7 +372,7 @@ impl Membership {
     }
 
     /// The old voters whose node id already belongs to a new incarnation. They count as voters that
-    /// never answer, because nobody knows what was on their lost disks.
+    /// never respond, because nobody knows what was on their lost disks.
     #[must_use]
     pub fn replaced(&self) -> &[MemberId] {
         &self.0.replaced
@@ -401,14 +409,14 @@ impl Membership {
         &self.0.members
     }
 
-    /// The voters with their incarnations. In a joint membership, the new ones.
+    /// The voters with their incarnations. In a joint configuration, the new ones.
     pub(crate) fn voter_ids(&self) -> impl Iterator<Item = MemberId> {
         self.members()
             .map(|(id, _)| id)
             .filter(|id| self.0.voters.contains(&id.node))
     }
 
-    /// The joint membership that leads from this one to `target` (Cold,new in the paper).
+    /// The joint configuration that leads from this one to `target` (Cold,new in the paper).
     pub(crate) fn joint_with(&self, target: Self) -> Result<Self, MembershipError> {
         // With the same voters, any two majorities overlap. A direct change is safe.
         if self.voter_ids().eq(target.voter_ids()) {
@@ -422,7 +430,7 @@ impl Membership {
         };
 
         for id in self.voter_ids() {
-            // A voter that is removed stays a member until the joint membership ends.
+            // A voter that is removed stays a member until the joint configuration ends.
             let Some(member) = target.member(id.node) else {
                 if let Some(member) = self.member(id.node) {
                     parts.members.push((id.node, member.clone()));
@@ -445,22 +453,22 @@ impl Membership {
             }
         }
 
-        // The voters that leave are removed when the joint membership ends.
+        // The voters that leave are removed when the joint configuration ends.
         let stays = |node: &&NodeId| !parts.outgoing.contains(*node);
         parts.removed = target.removed().iter().filter(stays).copied().collect();
         Self::from_parts(parts)
     }
 
-    /// The membership that follows this joint one (Cnew in the paper).
+    /// The membership that follows this joint configuration (Cnew in the paper).
     pub(crate) fn leave_joint(&self) -> Self {
-        // Old voters leave, unless they vote in the new half or become learners.
+        // Old voters leave, unless they vote in the new configuration or become learners.
         let leaves = |node: &NodeId| {
             self.0.outgoing.contains(node)
                 && !self.0.voters.contains(node)
                 && !self.0.demoted.contains(node)
         };
 
-        // Removed voters were members only to complete the joint membership.
+        // Removed voters were members only to complete the joint configuration.
         let mut members = self.0.members.clone();
         members.retain(|node, _| !leaves(node));
 
@@ -502,7 +510,7 @@ impl Membership {
     }
 }
 
-/// Limits a list of removed nodes.
+/// Drops the oldest removed nodes beyond [`Membership::REMOVED_MAX`].
 pub(crate) fn forget_oldest(removed: &mut Vec<NodeId>) {
     removed.drain(..removed.len().saturating_sub(Membership::REMOVED_MAX));
 }

@@ -15,13 +15,13 @@ use crate::raft::Raft;
 use crate::role::Role;
 use crate::types::Index;
 
-/// The current round of a learner.
+/// A learner's current catch-up round (thesis §4.2.1).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct CatchUp {
-    /// The entry that ends the round.
+    /// The index that the learner must reach to end the round.
     target: Index,
     pub(crate) began_at: u64,
-    /// Whether the last round was short enough.
+    /// Whether the learner's last round took less than an election timeout.
     caught_up: bool,
 }
 
@@ -35,7 +35,8 @@ impl CatchUp {
         }
     }
 
-    /// The learner's log matches up to `match_index`. The leader's log ends at `last`.
+    /// Starts the next round if the learner's `match_index` has reached the target, and updates
+    /// whether the learner has caught up. The leader's log ends at `last`.
     fn note(&mut self, match_index: Index, last: Index, now: u64, timeout: u64) {
         let ticks = now - self.began_at;
         if match_index >= self.target {
@@ -52,8 +53,8 @@ impl CatchUp {
 }
 
 impl Raft {
-    /// Promotes the learners that have caught up, all in one change, which saves a joint membership
-    /// for each.
+    /// Promotes the learners that have caught up, all in one change, which saves a joint
+    /// configuration for each.
     pub(crate) fn promote_learners(&mut self) {
         if matches!(&self.role, Role::Leader(leadership) if !leadership.catching_up.is_empty()) {
             self.note_catching_up();
@@ -72,7 +73,7 @@ impl Raft {
 
         let mut steps = Vec::new();
         for (node, catch_up) in &mut leadership.catching_up {
-            // A learner that has not answered yet cannot have caught up.
+            // A learner that has not responded yet cannot have caught up.
             let Some(peer) = leadership.peers.get(node).filter(|peer| peer.heard) else {
                 continue;
             };

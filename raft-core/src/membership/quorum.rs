@@ -1,16 +1,18 @@
-//! Counts majorities, and is the only place that does. In a joint membership, every decision needs
-//! a majority of both the old and the new voters (paper §6).
+//! Quorum calculations for votes and match indexes. No other file counts majorities. In a joint
+//! configuration, every decision needs a majority of both the old and the new voters (paper §6).
 
 use crate::membership::Membership;
+use crate::raft::Raft;
 use crate::types::NodeId;
 
-/// The state of a vote.
+/// The result of counting votes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Tally {
     /// A majority has agreed.
     Won,
     /// No majority can agree any more.
     Lost,
+    /// The outstanding votes can still decide either way.
     Open,
 }
 
@@ -28,8 +30,8 @@ pub(crate) fn reached(membership: &Membership, value: impl Fn(NodeId) -> u64) ->
             return of_three([value(a), value(b), value(c)]);
         }
 
-        // This runs for each acknowledgement, so it does not allocate. Clearing the large array
-        // would take longer than the rest.
+        // This function runs for each acknowledgement, so it does not allocate. Clearing the large
+        // array would take longer than the rest.
         let mut small;
         let mut large;
         let count = voters.len() + replaced;
@@ -58,11 +60,11 @@ pub(crate) fn reached(membership: &Membership, value: impl Fn(NodeId) -> u64) ->
     }
 
     let old = half(membership.outgoing(), membership.replaced().len());
-    // Both halves must have reached the value, so the lower one counts.
+    // The old and the new voters must both have reached the value, so the lower one counts.
     old.map_or(new, |old| old.min(new))
 }
 
-/// The value that two of three have reached: the middle one.
+/// The median of three values, which is the highest value that a majority has reached.
 fn of_three([a, b, c]: [u64; 3]) -> Option<u64> {
     let low = a.min(b);
     let high = a.max(b);
@@ -70,10 +72,10 @@ fn of_three([a, b, c]: [u64; 3]) -> Option<u64> {
     ascending.get(3 - majority(3)).copied()
 }
 
-/// Counts a vote. `answer` is none for nodes that have not answered yet.
+/// Counts the votes of the voters. `vote_of` returns `None` for a node that has not responded yet.
 pub(crate) fn tally(membership: &Membership, answer: impl Fn(NodeId) -> Option<bool>) -> Tally {
     let half = |voters: &[NodeId], replaced: usize| {
-        // Replaced voters count, but never answer.
+        // Replaced voters count, but never respond.
         let all = voters.len() + replaced;
         let needed = majority(all);
         let count = |wanted: bool| {
@@ -100,10 +102,17 @@ pub(crate) fn tally(membership: &Membership, answer: impl Fn(NodeId) -> Option<b
 
     let old = half(membership.outgoing(), membership.replaced().len());
     match (new, old) {
-        // One half can prevent a decision, but not make it alone.
+        // The old or the new voters alone can prevent a decision, but cannot make it.
         (Tally::Won, Tally::Won) => Tally::Won,
         (Tally::Lost, _) | (_, Tally::Lost) => Tally::Lost,
         _ => Tally::Open,
+    }
+}
+
+impl Raft {
+    /// Whether the voters for which `counts` is true are a quorum of the current membership.
+    pub(crate) fn is_quorum(&self, counts: impl Fn(NodeId) -> bool) -> bool {
+        tally(self.membership(), |node| Some(counts(node))) == Tally::Won
     }
 }
 
@@ -137,7 +146,7 @@ mod tests {
         .unwrap()
     }
 
-    /// Joint decisions need a majority of both halves.
+    /// Joint decisions need a majority of both the old and the new voters.
     #[test]
     fn joint_halves() {
         let joint = membership(&[1, 2, 3], &[4, 5], &[]);
@@ -173,7 +182,7 @@ mod tests {
         ) {
             let gone: Vec<u64> = gone.into_iter().filter(|n| !outgoing.contains(n)).collect();
             let config = membership(&voters, &outgoing, &gone);
-            // Replaced voters count as an eighth node, which never answers.
+            // Replaced voters count as an eighth node, which never responds.
             let old: Vec<u64> = outgoing.iter().copied().chain(gone.iter().map(|_| 8)).collect();
             let halves: Vec<&Vec<u64>> = [&voters, &old].into_iter().filter(|h| !h.is_empty()).collect();
             let of = |n: u64| n as usize - 1;

@@ -4,12 +4,12 @@
 //! removed node could read everything that is written later, if it never acknowledged its removal.
 //! So the node hears no leader any more, and asks for votes.
 //!
-//! Every member that is asked for a vote answers with the committed membership that no longer
+//! Every member that is asked for a vote responds with the committed membership that no longer
 //! contains the candidate. What is committed stays committed, so this is true in every term. The
 //! candidate then stops campaigning until a leader contacts it again.
 //!
-//! A wrong answer must not keep a cluster without a leader. So the candidate believes it only when
-//! it cannot win an election without the voters that say so:
+//! A wrong response must not keep a cluster without a leader. So the candidate believes it only
+//! when it cannot win an election without the voters that say so:
 //!
 //! - It was really removed: its log lacks a committed entry, so a majority will never elect it
 //!   (paper §5.4.1). The voters of that majority tell it why.
@@ -20,6 +20,8 @@
 //!
 //! In all cases, the node still votes for others, and the next leader corrects it.
 
+use alloc::collections::BTreeMap;
+
 use crate::effect::{Effect, Event};
 use crate::membership::quorum::{self, Tally};
 use crate::message::{Message, RequestId};
@@ -27,24 +29,48 @@ use crate::raft::Raft;
 use crate::role::Role;
 use crate::types::{Index, LogId, MemberId, NodeId};
 
+/// The voters that have responded that this node was removed. Empty while a leader is known,
+/// because leaders send nothing to removed nodes.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+pub(crate) struct RemovalReports {
+    /// The entry of the membership that each voter has named.
+    by_voter: BTreeMap<NodeId, LogId>,
+}
+
+impl RemovalReports {
+    /// Forgets all reports, because this node has turned out to be a member.
+    pub(crate) fn clear(&mut self) {
+        self.by_voter.clear();
+    }
+
+    /// The reports by voter, in which the state space search exchanges node ids.
+    #[cfg(feature = "test-hooks")]
+    pub(crate) fn by_voter_mut(&mut self) -> &mut BTreeMap<NodeId, LogId> {
+        &mut self.by_voter
+    }
+}
+
 impl Raft {
-    /// Answers a candidate that a committed membership no longer contains.
+    /// Sends `NotAMember` to a candidate that a committed membership no longer contains.
     pub(crate) fn tell_if_removed(&mut self, from: MemberId, id: RequestId) {
         if let Some(at) = self.memberships.left_out_at(from, self.commit) {
             self.send(from, Message::NotAMember { id, at }, None);
         }
     }
 
-    /// Another member answers that the committed membership at `at` does not contain this node.
+    /// Handles `NotAMember`: another member reports that the committed membership at `at` does not
+    /// contain this node.
     pub(crate) fn on_not_a_member(&mut self, from: MemberId, at: LogId) {
-        // A node with a leader has asked nobody, and the log shows what is committed in it.
+        // Ignore the report if this node has a leader, has committed that index itself, or knows of
+        // its removal.
         let is_news = self.leader.is_none() && at.index > self.commit && self.may_be_member();
         if !is_news || !self.membership().is_voter(from) {
             return;
         }
 
-        self.removal_reports.insert(from.node, at);
-        // Too few voters may have said so, or the log may show that the node was added again.
+        self.removal_reports.by_voter.insert(from.node, at);
+        // The reports may come from too few voters, or the log may show that the node was added
+        // again.
         if !self.may_be_member() {
             self.outbox.push(Effect::Event(Event::Removed { at }));
         }
@@ -56,7 +82,7 @@ impl Raft {
         }
     }
 
-    /// Asks the voters whether this node is still a member. It uses a pre-vote request, which
+    /// Asks the voters whether this node is still a member. It uses a `PreVote` request, which
     /// changes nothing for them, and ignores their votes.
     pub(crate) fn ask_whether_removed(&mut self) {
         // No campaign uses this number, so granted pre-votes are ignored.
@@ -67,10 +93,12 @@ impl Raft {
         });
     }
 
-    /// Whether this node has lost no entries, and votes in a membership that may be in force.
+    /// Whether this node may start an election: it has lost no entries, and votes in a membership
+    /// that may be in force.
     pub(crate) fn may_campaign(&self) -> bool {
-        // Its own vote would count for a log that lacks entries which it may have helped to commit.
-        if self.claim.is_some() {
+        // With a claim, this node's own vote would count for a log that lacks entries which it may
+        // have helped to commit.
+        if self.claim.is_active() {
             return false;
         }
         let commit = self.known_commit();
@@ -95,7 +123,7 @@ impl Raft {
     /// The highest index of this log that is known to be committed. None if the log lacks the
     /// committed entry that removed this node.
     fn known_commit(&self) -> Option<Index> {
-        let reports = &self.removal_reports;
+        let reports = &self.removal_reports.by_voter;
         let Some(newest) = reports.values().max() else {
             return Some(self.commit);
         };

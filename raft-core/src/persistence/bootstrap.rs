@@ -5,16 +5,23 @@ use alloc::vec;
 use alloc::vec::Vec;
 
 use crate::config::Config;
+use crate::election::timeout::ElectionTimer;
+use crate::election::transfer::TransferAttempts;
 use crate::error::StartError;
+use crate::extensions::health::disk_full::DiskFull;
 use crate::extensions::health::disk_stall::DiskStall;
 use crate::extensions::health::replication_stall::StepDowns;
-use crate::extensions::health::slow_members::Delays;
-use crate::extensions::rollback::fork::History;
+use crate::extensions::health::slow_members::OwnDelays;
+use crate::extensions::health::succession::Succession;
+use crate::extensions::health::unusable::Usability;
+use crate::extensions::rollback::claim::Claim;
+use crate::extensions::rollback::fork::ForkState;
 use crate::extensions::rollback::survey::Survey;
 use crate::invariants::Checked;
 use crate::log::Log;
 use crate::log::entry::{Entry, Payload};
 use crate::membership::log::MembershipLog;
+use crate::membership::removed_members::RemovalReports;
 use crate::membership::{Membership, MembershipError};
 use crate::persistence::outbox::Outbox;
 use crate::persistence::pending_writes::{PendingWrites, SnapshotRecord};
@@ -25,7 +32,6 @@ use crate::role::{Role, RoleName};
 use crate::snapshot::{Snapshot, Snapshots};
 use crate::types::{ClusterId, HardState, Identity, Index, LogId, Term};
 use crate::util::rng::Rng;
-use crate::util::small_map::SmallMap;
 
 impl Raft {
     /// The log entry of a new cluster's first membership.
@@ -140,6 +146,7 @@ impl Raft {
         ))
     }
 
+    /// Creates a follower from its stored state. All public constructors call this.
     pub(crate) fn start(
         config: Config,
         identity: Identity,
@@ -163,55 +170,56 @@ impl Raft {
             (cluster >> 64) as u64,
         ];
 
+        let last = log.last();
         let mut raft = Self {
             term: hard_state.term,
             voted_for: hard_state.voted_for,
-            has_just_voted: false,
+            log,
+
             commit,
-            // The damage may have cost no entries.
-            claim: hard_state.claim.filter(|&claim| claim > log.last()),
-            pending_writes: PendingWrites::new(
-                log.last().index,
-                (hard_state.term, hard_state.voted_for),
-            ),
-            survey: Survey::default(),
-            history: History::default(),
-            stored_commit: hard_state.commit,
-            memberships: MembershipLog::new(memberships),
-            snapshots: Snapshots::new(None, applied),
-            full: false,
-            disk_stall: DiskStall::default(),
-            unusable: false,
-            delays: Delays::default(),
-            succession: None,
-            transfer_attempts: SmallMap::default(),
-            rejected_append: None,
-            forwarded: ForwardedReads::default(),
-            role: Role::Follower,
-            leader: None,
-            verified: Index::ZERO,
-            now: 0,
-            step_downs: StepDowns::default(),
-            leader_heard_at: 0,
-            is_leader_disconnected: false,
-            leader_number: 0,
-            election_at: 0,
             apply: ApplyState::new(applied),
-            outbox: Outbox::default(),
+            role: Role::Follower,
+
+            leader: None,
+            election_timer: ElectionTimer::default(),
+            leader_number: 0,
+            transfer_attempts: TransferAttempts::default(),
+
+            verified: Index::ZERO,
+            pending_writes: PendingWrites::new(last.index, (hard_state.term, hard_state.voted_for)),
+            stored_commit: hard_state.commit,
+
+            memberships: MembershipLog::new(memberships),
+            removal_reports: RemovalReports::default(),
+            snapshots: Snapshots::new(None, applied),
+            forwarded: ForwardedReads::default(),
+
+            config,
+            identity,
+            now: 0,
             rng: Rng::new(&seed),
             last_number: 0,
-            reported_incarnations: BTreeMap::new(),
-            removal_reports: BTreeMap::new(),
-            reported_at: LogId::ZERO,
+            outbox: Outbox::default(),
+
             reported: ReportedRole {
                 term: hard_state.term,
                 role: RoleName::Follower,
                 leader: None,
             },
+            reported_at: LogId::ZERO,
+            reported_incarnations: BTreeMap::new(),
             checked: Checked::default(),
-            log,
-            config,
-            identity,
+
+            claim: Claim::new(hard_state.claim, last),
+            survey: Survey::default(),
+            fork_state: ForkState::default(),
+
+            disk_full: DiskFull::default(),
+            disk_stall: DiskStall::default(),
+            step_downs: StepDowns::default(),
+            own_delays: OwnDelays::default(),
+            succession: Succession::default(),
+            usability: Usability::default(),
         };
 
         raft.reported.role = raft.role_name();
@@ -232,7 +240,7 @@ fn check_bootstrap(
         return Err(StartError::NoCluster);
     }
 
-    // Nobody could elect a leader.
+    // Without voters, no leader could be elected.
     if membership.voters().is_empty() {
         return Err(StartError::Membership(MembershipError::NoVoter));
     }

@@ -1,4 +1,5 @@
-//! Starts a node on a [`Storage`], with the steps that every driver needs, in their order.
+//! [`Raft::open`]: bootstraps, joins or recovers a node, depending on the content of its
+//! [`Storage`].
 
 use alloc::vec::Vec;
 use core::fmt;
@@ -101,7 +102,7 @@ fn load_state<S: Storage>(
         .map_err(OpenError::Storage)?
     {
         None => Err(OpenError::MissingSnapshot(snapshot)),
-        // The state machine itself was that snapshot.
+        // With snapshots on demand, the only copy of that state was the state machine itself.
         Some(state) if state.is_empty() && is_on_demand => Err(OpenError::StateLost(snapshot)),
         Some(state) => Ok(state),
     }

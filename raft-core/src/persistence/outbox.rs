@@ -1,4 +1,4 @@
-//! Sends messages, but only when the state that they report is on disk.
+//! The outbox: queues effects, and holds each message until the state that it reports is durable.
 //!
 //! A vote waits until the vote is durable, and an acknowledgement until the entries are (paper fig.
 //! 2: persistent state is updated before responding). [`Raft::send`] holds such messages, and
@@ -12,18 +12,18 @@ use crate::message::{Envelope, Message, Sender};
 use crate::raft::Raft;
 use crate::types::{Index, JobId, MemberId};
 
-/// A message that waits for the disk.
+/// An outgoing message that is held until the state that it reports is durable.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct Held {
-    /// The write that it waits for.
+    /// The write that the message waits for.
     pub(crate) until: JobId,
-    /// The highest log entry that it acknowledges.
+    /// The highest log entry that the message acknowledges.
     acknowledges: Option<Index>,
     pub(crate) envelope: Envelope,
 }
 
-/// The most messages that may wait. Then the oldest is dropped, because messages may be lost
-/// anyway. A disk that hangs must not fill the memory.
+/// The maximum number of held messages. Beyond it, the oldest is dropped, because messages may be
+/// lost anyway. A disk that hangs must not fill the memory.
 const HELD_MAX: usize = 4096;
 
 /// Effects for the driver, and messages that wait for the disk.
@@ -52,7 +52,7 @@ impl Raft {
             Some(until) => self.outbox.hold(until, acknowledges, envelope),
             None => {
                 self.outbox.push(Effect::Send(envelope));
-                // Checked in the queue, which avoids a copy.
+                // Check the envelope in the queue, which avoids a copy.
                 if let Some(Effect::Send(envelope)) = self.outbox.newest() {
                     invariants::check_sent(self, envelope);
                 }
@@ -74,8 +74,8 @@ impl Raft {
         }
     }
 
-    /// All writes up to `job` are on disk. Sends the messages that waited for them, and counts what
-    /// has become durable.
+    /// Handles the completion of all writes up to `job`: sends the messages that waited for them,
+    /// and counts this node's durable vote and entries.
     pub(crate) fn on_persisted(&mut self, job: JobId) {
         // Messages may wait for different writes, so each is checked once. The others keep their
         // order.
@@ -111,7 +111,7 @@ impl Outbox {
         self.ready.pop_front()
     }
 
-    /// Holds a message until all writes up to `until` are complete.
+    /// Holds a message until all writes up to `awaited_job` are complete.
     #[inline]
     pub(crate) fn hold(&mut self, until: JobId, acknowledges: Option<Index>, envelope: Envelope) {
         if self.held.len() >= HELD_MAX {

@@ -1,4 +1,4 @@
-//! Disk writes that are not complete yet, and therefore what is durable.
+//! Tracks the pending disk writes, and derives from them which entries and votes are durable.
 //!
 //! Changes of the term, the vote and the log go into the *open* write, which the driver receives
 //! when it takes the effects. An entry is durable only when no pending write touches its index. So
@@ -14,7 +14,7 @@ use crate::util::queue::Dequeue;
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct Pending {
     pub(crate) id: JobId,
-    /// The lowest index that it writes or truncates.
+    /// The lowest index that the write appends or truncates.
     from: Option<Index>,
     pub(crate) issued_at: u64,
 }
@@ -23,15 +23,16 @@ pub(crate) struct Pending {
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct SnapshotRecord {
     pub(crate) snapshot: Snapshot,
-    /// Whether it replaces the whole log. Otherwise all entries stay.
+    /// Whether the snapshot replaces the whole log. Otherwise all entries stay.
     pub(crate) replaces_log: bool,
 }
 
+/// The writes that the driver has not completed, and the open write that collects new changes.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct PendingWrites {
     pub(crate) pending: VecDeque<Pending>,
-    /// The lowest index of all writes, including the open one. It is cached, because every input
-    /// needs it.
+    /// The lowest index that any pending write touches, including the open one. It is cached,
+    /// because every input needs it.
     lowest: Option<Index>,
     /// The term and the vote on disk.
     pub(crate) durable_state: (Term, Option<MemberId>),
@@ -40,11 +41,12 @@ pub(crate) struct PendingWrites {
     /// The newest write that was handed out.
     pub(crate) issued: JobId,
     open_state: bool,
-    /// Whether the commit index is worth a write by itself. No message waits for that.
+    /// Whether the open write stores the commit index even if nothing else has changed. No message
+    /// waits for that.
     open_commit: bool,
     open_from: Option<Index>,
     open_snapshot: Option<SnapshotRecord>,
-    /// When a write was last completed.
+    /// The tick at which the driver last completed a write.
     pub(crate) completed_at: u64,
     /// The last index of the log on disk when all pending writes are complete.
     issued_last: Index,
@@ -53,17 +55,18 @@ pub(crate) struct PendingWrites {
 /// The content of a write that is about to be handed out.
 pub(crate) struct SealedWrite {
     pub(crate) id: JobId,
-    /// Whether it contains the term and the vote.
+    /// Whether the write must contain the hard state, because the term, vote or claim has changed.
     pub(crate) state: bool,
     pub(crate) snapshot: Option<Snapshot>,
     pub(crate) replaces_log: bool,
     pub(crate) truncate_from: Option<Index>,
-    /// Its first entry.
+    /// The index of the first entry to write.
     pub(crate) from: Option<Index>,
 }
 
 impl PendingWrites {
-    /// No writes, for a durable log that ends at `last`. `state` is the durable term and vote.
+    /// Creates a tracker without pending writes, for a durable log that ends at `last`. `state` is
+    /// the durable term and vote.
     pub(crate) fn new(last: Index, state: (Term, Option<MemberId>)) -> Self {
         Self {
             pending: VecDeque::new(),
@@ -80,7 +83,7 @@ impl PendingWrites {
         }
     }
 
-    /// The term or the vote has changed.
+    /// Adds the hard state to the open write, because the term, the vote or the claim has changed.
     pub(crate) fn state_changed(&mut self) {
         self.open_state = true;
     }
@@ -90,7 +93,7 @@ impl PendingWrites {
         self.open_commit = true;
     }
 
-    /// The log was extended or truncated from `index` on.
+    /// Adds the entries from `index` on to the open write, because they were appended or truncated.
     pub(crate) fn log_changed(&mut self, index: Index) {
         self.open_from = Some(self.open_from.map_or(index, |from| from.min(index)));
         self.lowest = Some(self.lowest.map_or(index, |from| from.min(index)));
@@ -106,7 +109,7 @@ impl PendingWrites {
         self.issued.next()
     }
 
-    /// Whether there is anything to write.
+    /// Whether the open write has any content.
     #[inline]
     pub(crate) fn has_open_write(&self) -> bool {
         self.open_state
@@ -174,7 +177,8 @@ impl PendingWrites {
         })
     }
 
-    /// The driver has completed all writes up to `id`. Returns false if `id` is not pending.
+    /// Records that the driver has completed all writes up to `id`. Returns false if `id` is not
+    /// pending.
     #[inline]
     pub(crate) fn complete(&mut self, id: JobId, now: u64) -> bool {
         // The write was completed before, or never handed out.
@@ -193,14 +197,14 @@ impl PendingWrites {
             self.lowest = Some(self.lowest.map_or(from, |lowest| lowest.min(from)));
         }
 
-        // The newest of the completed writes decides.
+        // The newest completed write determines the durable term and vote.
         while let Some((_, state)) = self.pending_states.dequeue_if(|(job, _)| *job <= id) {
             self.durable_state = state;
         }
         true
     }
 
-    /// The write that makes the current term and vote durable. None if they are.
+    /// The write that makes the current term and vote durable. `None` if they are durable already.
     pub(crate) fn state_job(&self) -> Option<JobId> {
         if self.open_state {
             return Some(self.open_id());
@@ -208,7 +212,7 @@ impl PendingWrites {
         self.pending_states.back().map(|&(job, ..)| job)
     }
 
-    /// The write that makes the entries up to `index` durable. None if they are.
+    /// The write that makes the entries up to `index` durable. `None` if they are durable already.
     pub(crate) fn job_reaching(&self, index: Index) -> Option<JobId> {
         // The newest write decides: an earlier one may have written entries that were replaced
         // since.
@@ -228,8 +232,8 @@ impl PendingWrites {
         self.lowest.map_or(last, |from| from.previous().min(last))
     }
 
-    /// Since when a write has been pending, and the disk has completed nothing. A slow disk that
-    /// still makes progress does not count as stalled.
+    /// The tick since which a write has been pending without the disk completing any. A slow disk
+    /// that still makes progress does not count as stalled.
     pub(crate) fn waiting_since(&self) -> Option<u64> {
         let oldest = self.pending.front()?;
         Some(oldest.issued_at.max(self.completed_at))
@@ -334,8 +338,12 @@ mod tests {
                 match what {
                     0 => pending_writes.log_changed(Index(number)),
                     1 => pending_writes.state_changed(),
-                    2 => drop(pending_writes.seal(Index(11), STATE, 0)),
-                    _ => drop(pending_writes.complete(JobId(number), 0)),
+                    2 => {
+                        pending_writes.seal(Index(11), STATE, 0);
+                    }
+                    _ => {
+                        pending_writes.complete(JobId(number), 0);
+                    }
                 }
                 let jobs = || pending_writes.pending.iter();
                 let written = jobs().filter_map(|job| job.from).chain(pending_writes.open_from);

@@ -15,7 +15,7 @@ use crate::raft::Raft;
 use crate::snapshot::{Snapshot, Snapshots};
 use crate::types::{Boot, ClusterId, HardState, Identity, Index, LogId, Term};
 
-/// What a driver has read from its storage, for [`Raft::recover`].
+/// The durable state that a driver has read from its storage, as the input of [`Raft::recover`].
 ///
 /// Create it with [`new`](Self::new), and then [`push`](Self::push) each stored entry. It keeps no
 /// commands, so the log need not fit into memory.
@@ -24,7 +24,7 @@ pub struct Recovered {
     pub(crate) identity: Identity,
     pub(crate) hard_state: HardState,
     pub(crate) snapshot: Option<Snapshot>,
-    /// None while the log is empty.
+    /// The base and the last entry of the log. `None` until the first entry is pushed.
     pub(crate) log: Option<LogEnds>,
     pub(crate) runs: Vec<(Index, Term)>,
     pub(crate) memberships: Vec<(LogId, Membership)>,
@@ -32,7 +32,7 @@ pub struct Recovered {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct LogEnds {
-    /// The core never fetches this entry, or an earlier one.
+    /// The entry before the first one of the log. The core never fetches it, or an earlier entry.
     pub(crate) base: LogId,
     pub(crate) last: LogId,
 }
@@ -141,14 +141,15 @@ impl Recovered {
 }
 
 impl LogEnds {
-    /// An empty log.
+    /// The ends of an empty log that starts after `base`.
     pub(crate) const fn at(base: LogId) -> Self {
         Self { base, last: base }
     }
 }
 
-/// What the core needs to know about a disk. Only for raft-node, whose log has an index of its
-/// terms and memberships, and whose data directory checks its owner.
+/// A summary of a node's durable state, for recovery without reading each entry. It is only for
+/// raft-node, whose log has an index of its terms and memberships, and whose data directory checks
+/// its owner.
 #[doc(hidden)]
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DiskSummary {
@@ -224,7 +225,7 @@ impl Raft {
     #[doc(hidden)]
     pub fn recover_from_summary(config: Config, disk: DiskSummary) -> Result<Self, RecoverError> {
         config.validate().map_err(RecoverError::Config)?;
-        // It could not tell its own cluster's messages from others.
+        // Without a cluster id, the node could not tell its own cluster's messages from others.
         if disk.identity.cluster == ClusterId::UNKNOWN {
             return Err(RecoverError::NoCluster);
         }
@@ -283,7 +284,7 @@ fn collect_memberships(
     snapshot: Option<&Snapshot>,
     in_log: Vec<(LogId, Membership)>,
 ) -> Result<Vec<(LogId, Membership)>, RecoverError> {
-    // The log after a snapshot may contain no membership, so the snapshot's one comes first.
+    // The log after a snapshot may contain no membership, so the snapshot's membership comes first.
     let mut memberships = Vec::new();
     if let Some(snapshot) = snapshot {
         let at = snapshot.membership_at;
@@ -331,7 +332,7 @@ fn check_snapshot(
         return Err(RecoverError::BadSnapshot(end));
     }
 
-    // These entries cannot be applied any more.
+    // The state machine needs compacted entries, which cannot be applied any more.
     if applied < base.index {
         return Err(RecoverError::AppliedBehindLog { applied, base });
     }

@@ -1,4 +1,4 @@
-//! What a driver needs from its storage, and an implementation in memory.
+//! The [`Storage`] trait for a node's durable state, and an implementation in memory.
 
 use alloc::collections::{BTreeMap, VecDeque};
 use alloc::vec::Vec;
@@ -15,8 +15,8 @@ use crate::types::{HardState, Identity, Index, LogId};
 ///
 /// [`Raft::open`](crate::Raft::open) starts a node from it. After that, the core never calls it:
 /// your driver does, when it handles an [`Effect`](crate::Effect). Test your implementation with
-/// `conformance::check`, which needs the feature `conformance`. [`MemoryStorage`] is a short one to
-/// learn from.
+/// `conformance::check`, which needs the feature `conformance`. [`MemoryStorage`] is a short
+/// implementation to learn from.
 ///
 /// Exit the process after any error.
 pub trait Storage {
@@ -31,8 +31,8 @@ pub trait Storage {
     /// identity.
     fn save_identity(&mut self, identity: Identity) -> Result<(), Self::Error>;
 
-    /// Stores a job atomically and durably, in the order of its fields. What the job leaves out
-    /// stays as it was.
+    /// Stores a job atomically and durably, in the order of its fields. State that the job does not
+    /// mention stays unchanged.
     ///
     /// To share a sync between jobs, you may return earlier. Then call
     /// [`Raft::persisted`](crate::Raft::persisted) only after that sync.

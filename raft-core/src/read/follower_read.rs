@@ -1,11 +1,11 @@
-//! Linearizable reads on a node that does not lead (thesis §6.4, last paragraph).
+//! Linearizable reads on a follower or learner (thesis §6.4, last paragraph).
 //!
-//! The node asks the leader for an index. The read is answered when this node's state machine has
+//! The node asks the leader for a read index. The read is served when this node's state machine has
 //! applied everything up to there. A read that the leader does not confirm in time fails, and so do
 //! all unconfirmed reads when the leader changes. Requests overlap like the leader's rounds.
 //!
 //! The leader needs no round of heartbeats if it is a majority together with the node that asks.
-//! The request proves what an answer to a heartbeat would: its sender was in the leader's term after
+//! The request proves what a heartbeat response would: its sender was in the leader's term after
 //! the reads had arrived. `spec/Reads.tla` has this rule.
 
 use alloc::collections::VecDeque;
@@ -20,46 +20,48 @@ use crate::role::Role;
 use crate::types::{Index, LogId, MemberId, Term};
 use crate::util::queue::Dequeue;
 
-/// The reads of a node that does not lead.
+/// The pending reads of a follower or learner, which needs a read index from the leader.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(crate) struct ForwardedReads {
     /// Reads that arrived after the last request to the leader.
     pub(crate) waiting: Vec<u64>,
-    /// The reads that wait for the leader's answer, the oldest first.
+    /// The reads that wait for the leader's response, the oldest first.
     pub(crate) asked: VecDeque<Asked>,
     /// Reads that wait until their index is applied.
     pub(crate) confirmed: VecDeque<Confirmed>,
 }
 
+/// A batch of reads for which this node has sent a `ReadIndex` request to the leader.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct Asked {
     pub(crate) reads: Vec<u64>,
-    /// The number of the first request after these reads had arrived. An answer to it, or to any
-    /// later one, confirms them.
+    /// The number of the first request after these reads had arrived. A response to that request,
+    /// or to any later one, confirms them.
     pub(crate) number: u64,
-    /// When that request was sent or repeated.
+    /// The tick at which the `ReadIndex` request was last sent.
     pub(crate) asked_at: u64,
-    /// When the reads fail.
+    /// The tick at which the reads time out.
     pub(crate) until: u64,
 }
 
+/// A batch of reads that has its read index, and waits until that entry is applied.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct Confirmed {
-    /// The read index. Its entry is always of the term of the leader that has confirmed it.
+    /// The read index. Its entry always has the term of the leader that has confirmed the reads.
     at: LogId,
     pub(crate) reads: Vec<u64>,
-    /// When the reads fail.
+    /// The tick at which the reads time out.
     pub(crate) until: u64,
 }
 
 impl ForwardedReads {
-    /// Whether there is nothing to send and nothing to answer.
+    /// Whether no read waits for a request to be sent, or for its index to be applied.
     #[inline]
     pub(crate) fn is_idle(&self) -> bool {
         self.waiting.is_empty() && self.confirmed.is_empty()
     }
 
-    /// The number of open reads.
+    /// The number of pending reads.
     pub(crate) fn count(&self) -> usize {
         let asked: usize = self.asked.iter().map(|asked| asked.reads.len()).sum();
         let confirmed: usize = self.confirmed.iter().map(|batch| batch.reads.len()).sum();
@@ -90,7 +92,7 @@ impl ForwardedReads {
 }
 
 impl Raft {
-    /// Answers the reads whose index is applied, and asks the leader about new ones.
+    /// Serves the reads whose index is applied, and requests a read index for new reads.
     pub(crate) fn flush_forwarded_reads(&mut self) {
         let applied = self.apply.applied;
         // While a snapshot replaces the state machine, the driver may have nothing to read from.
@@ -108,12 +110,14 @@ impl Raft {
             .dequeue_if(|batch| is_applied(batch.at) && !installs)
         {
             let boot = self.identity.boot;
-            for number in batch.reads {
-                self.outbox.push(Effect::ReadReady(ReadId { boot, number }));
+            for read in batch.reads {
+                let id = ReadId { boot, number: read };
+                self.outbox.push(Effect::ReadReady(id));
             }
         }
 
-        // There is nobody to ask. The loss of the leader has already failed the unconfirmed reads.
+        // No other node is known to be the leader. The loss of the leader has already failed the
+        // unconfirmed reads.
         let Some(leader) = self.leader.filter(|&leader| leader != self.me()) else {
             return;
         };
@@ -140,7 +144,7 @@ impl Raft {
         self.send(leader, Message::ReadRequest { id }, None);
     }
 
-    /// Fails late reads, and repeats a request that may have been lost.
+    /// Fails expired reads, and repeats a `ReadIndex` request that may have been lost.
     pub(crate) fn on_forwarded_reads_tick(&mut self) {
         // The leader may be unable to confirm reads, without a change of the role.
         let late = self.forwarded.take_late(self.now);
@@ -148,7 +152,7 @@ impl Raft {
 
         let now = self.now;
         let number = self.last_number + 1;
-        // The leader may need a round of heartbeats before it can answer.
+        // The leader may need a round of heartbeats before it can respond.
         let retry_ticks = 2 * u64::from(self.config.heartbeat_ticks);
         if let Some(asked) = self.forwarded.asked.back_mut()
             && now - asked.asked_at >= retry_ticks
@@ -162,7 +166,7 @@ impl Raft {
     }
 
     /// Fails all reads that no leader has confirmed. Called when the leader, the term or the role
-    /// changes: the leader that was asked may never answer.
+    /// changes: the leader that was asked may never respond.
     pub(crate) fn fail_unconfirmed_reads(&mut self) {
         let reads = self.forwarded.take_unconfirmed();
         self.fail_reads(reads);
@@ -176,9 +180,14 @@ impl Raft {
         }
     }
 
-    /// Handles the leader's answer. `index` is none if the node does not lead, or has too many
-    /// reads.
-    pub(crate) fn on_read_response(&mut self, from: MemberId, id: RequestId, index: Option<Index>) {
+    /// Handles a `ReadIndexResponse`. `index` is `None` if the sender is not the leader, or has too
+    /// many reads.
+    pub(crate) fn on_read_index_response(
+        &mut self,
+        from: MemberId,
+        id: RequestId,
+        index: Option<Index>,
+    ) {
         // Only the leader of this term can confirm a read.
         if self.leader != Some(from) || matches!(self.role, Role::Leader(_)) {
             return;
@@ -187,14 +196,15 @@ impl Raft {
         // A response to an earlier request has an index from before these reads.
         let is_answered = |asked: &mut Asked| asked.number <= id.number;
         while let Some(asked) = self.forwarded.asked.dequeue_if(is_answered) {
-            // The leader refuses. The client should not wait until the request times out.
+            // The leader has rejected the request. The client should not wait until the request
+            // times out.
             let Some(index) = index else {
                 self.fail_reads(asked.reads);
                 continue;
             };
 
-            // Otherwise the reads would wait for the next append or heartbeat. Entries after
-            // `verified` may differ from the leader's.
+            // Commit up to the read index now, or the reads would wait for the next `AppendEntries`
+            // or heartbeat. Entries after the verified index may differ from the leader's.
             self.commit_to(index.min(self.verified));
             self.forwarded.confirmed.push_back(Confirmed {
                 at: LogId {
@@ -207,8 +217,8 @@ impl Raft {
         }
     }
 
-    /// Handles another member's request for an index to read at.
-    pub(crate) fn on_read_request(&mut self, from: MemberId, term: Term, id: RequestId) {
+    /// Handles another member's `ReadIndex` request.
+    pub(crate) fn on_read_index(&mut self, from: MemberId, term: Term, id: RequestId) {
         // A leader must not confirm reads for a later term: it may have been replaced there.
         let accepted = term == self.term && self.membership().contains(from);
         if accepted && self.may_skip_round(from) {
@@ -224,12 +234,13 @@ impl Raft {
             {
                 leadership.reads.push(ReadOrigin::Remote(from, id), until);
             }
-            // Refuse at once, so that the member does not wait for its timeout.
+            // Reject at once, so that the member does not wait for its timeout.
             _ => self.send(from, Message::ReadResponse { id, index: None }, None),
         }
     }
 
-    /// Whether this node leads, and a request of `asker` in this term confirms that.
+    /// Whether a `ReadIndex` request of `requester` in this term confirms this node's leadership
+    /// without a heartbeat round, because the two nodes are a quorum.
     fn may_skip_round(&self, asker: MemberId) -> bool {
         let Role::Leader(leadership) = &self.role else {
             return false;

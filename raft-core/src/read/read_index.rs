@@ -1,9 +1,10 @@
 //! Linearizable reads without log entries: ReadIndex (thesis §6.4).
 //!
-//! A read is answered when two conditions hold. A majority has answered a heartbeat that was sent
+//! A read is served when two conditions hold. A majority has acknowledged a heartbeat that was sent
 //! after the read arrived, and the state machine has applied everything that was committed then.
-//! Reads that arrive during a round share the next one. That starts when the round ends, or else with
-//! the next tick. So on a fast network rounds are large, and on a slow one they overlap.
+//! Reads that arrive during a round share the next one. The next round starts when the current one
+//! ends, or else with the next tick. So on a fast network rounds are large, and on a slow one they
+//! overlap.
 //!
 //! Every read ends. It fails if no round confirms it in time, for example because the leader cannot
 //! commit its no-op. It also fails if the state machine makes no progress.
@@ -24,7 +25,7 @@ use crate::util::queue::Dequeue;
 pub(crate) enum ReadOrigin {
     /// This node's driver, with the number of the read.
     Local(u64),
-    /// Another member, which only needs the index to read at.
+    /// Another member, which only needs the read index.
     Remote(MemberId, RequestId),
 }
 
@@ -37,10 +38,10 @@ impl ReadOrigin {
     }
 }
 
-/// The reads of a leader.
+/// The pending ReadIndex reads of a leader.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(crate) struct Reads {
-    /// Reads that wait for the next round, each with the time when it fails.
+    /// Reads that wait for the next round, each with its deadline.
     pub(crate) waiting: Vec<(u64, ReadOrigin)>,
     /// The rounds in progress, the oldest first. At most one has started in each tick.
     pub(crate) rounds: VecDeque<Round>,
@@ -50,7 +51,7 @@ pub(crate) struct Reads {
     pub(crate) moved: Moved,
 }
 
-/// The applied index when it was last seen to change, and the time of that.
+/// The last observed advance of the applied index, which shows whether the state machine hangs.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub(crate) struct Moved {
     pub(crate) applied: Index,
@@ -60,12 +61,12 @@ pub(crate) struct Moved {
 /// A heartbeat round that confirms the leadership for some reads.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct Round {
-    /// The request number of its heartbeats.
+    /// The request number of the round's heartbeats.
     pub(crate) number: u64,
-    /// The commit index when the round started.
+    /// The read index: the commit index when the round started.
     index: Index,
     pub(crate) reads: Vec<(u64, ReadOrigin)>,
-    /// When its reads fail.
+    /// The tick at which the round's reads fail, unless it is confirmed.
     pub(crate) until: u64,
 }
 
@@ -80,30 +81,31 @@ impl Reads {
         }
     }
 
-    /// The number of open reads.
+    /// The number of pending reads.
     pub(crate) fn count(&self) -> usize {
         self.count
     }
 
-    /// Whether nothing has to be confirmed or answered. Reads may still wait for their round to
-    /// start.
+    /// Whether no round is in progress, and no confirmed read waits to be served. Reads may still
+    /// wait for their round to start.
     pub(crate) fn is_idle(&self) -> bool {
         self.rounds.is_empty() && self.confirmed.is_empty()
     }
 
-    /// Adds a read, which fails if no round has started for it by `until`.
+    /// Adds a read, which fails if no round has started for it by `deadline`.
     pub(crate) fn push(&mut self, read: ReadOrigin, until: u64) {
         self.waiting.push((until, read));
         self.count += 1;
     }
 
-    /// Whether a new round should start, whose reads would fail at `until`. That is later than for
-    /// the newest round if a tick has passed.
+    /// Whether a new round should start, whose reads would fail at `deadline`. While a round is in
+    /// progress, the next one starts only in a later tick.
     pub(crate) fn wants_round(&self, until: u64) -> bool {
         !self.waiting.is_empty() && self.rounds.back().is_none_or(|newest| newest.until < until)
     }
 
-    /// Starts round `number` for all waiting reads. They fail if it is not confirmed by `until`.
+    /// Starts round `request_number` for all waiting reads. They fail if it is not confirmed by
+    /// `deadline`.
     pub(crate) fn begin(&mut self, number: u64, commit: Index, until: u64) {
         assert!(self.wants_round(until), "no read round is due");
         self.rounds.push_back(Round {
@@ -114,8 +116,8 @@ impl Reads {
         });
     }
 
-    /// Ends the oldest round if a majority has answered round `number`, which may be a later one.
-    /// Returns its index and the remote reads, which are complete now.
+    /// Ends the oldest round if a majority has acknowledged round `number`, which may be a later
+    /// one. Returns its read index and the remote reads, which are complete now.
     pub(crate) fn confirm(&mut self, number: u64) -> Option<(Index, Vec<(MemberId, RequestId)>)> {
         let round = self.rounds.dequeue_if(|round| round.number <= number)?;
 
@@ -159,7 +161,7 @@ impl Reads {
             .collect();
         self.count -= unconfirmed.len();
 
-        // Remote reads need no answer. Their members use timeouts of their own.
+        // Expired remote reads need no response. Their members use timeouts of their own.
         let mut reads: Vec<u64> = unconfirmed
             .into_iter()
             .filter_map(ReadOrigin::local)
@@ -169,8 +171,11 @@ impl Reads {
         if self.confirmed.is_empty() || applied > self.moved.applied {
             self.moved = Moved { applied, at: now };
         } else if now - self.moved.at >= timeout_ticks {
-            let confirmed = self.confirmed.drain(..).flat_map(|(_, reads)| reads);
-            let confirmed: Vec<u64> = confirmed.collect();
+            let confirmed: Vec<u64> = self
+                .confirmed
+                .drain(..)
+                .flat_map(|(_, reads)| reads)
+                .collect();
             self.count -= confirmed.len();
             reads.extend(confirmed);
         }
@@ -178,12 +183,14 @@ impl Reads {
         reads
     }
 
-    /// All local reads. Members with remote reads notice the change of leader by themselves.
+    /// Returns the numbers of all pending local reads. Members with remote reads notice the change
+    /// of leader by themselves.
     pub(crate) fn into_unanswered(self) -> Vec<u64> {
         let confirmed = self.confirmed.into_iter().flat_map(|(_, reads)| reads);
         let in_rounds = self.rounds.into_iter().flat_map(|round| round.reads);
-        let unconfirmed = in_rounds.chain(self.waiting);
-        let unconfirmed = unconfirmed.filter_map(|(_, origin)| origin.local());
+        let unconfirmed = in_rounds
+            .chain(self.waiting)
+            .filter_map(|(_, origin)| origin.local());
         confirmed.chain(unconfirmed).collect()
     }
 }
@@ -198,7 +205,7 @@ impl Raft {
         leadership.reads.wants_round(self.read_deadline()) && self.knows_commit(leadership)
     }
 
-    /// When a read fails that begins to wait for something now.
+    /// The deadline for a read that starts to wait now: one election timeout ahead.
     pub(crate) fn read_deadline(&self) -> u64 {
         self.now + u64::from(self.config.election_timeout_ticks)
     }
@@ -211,14 +218,14 @@ impl Raft {
         }
     }
 
-    /// A new leader has all committed entries, but does not know which ones are committed. It knows
-    /// when it has committed an entry of its own term (thesis §6.4).
+    /// Whether this leader has committed an entry of its own term. Only then does it know which of
+    /// its entries are committed (thesis §6.4).
     pub(crate) fn knows_commit(&self, leadership: &Leadership) -> bool {
         self.commit >= leadership.term_start
     }
 
-    /// Fails the reads that would otherwise wait forever. A majority that answers heartbeats may
-    /// still be unable to commit, and this node's state machine may hang.
+    /// Fails the reads that would otherwise wait forever. A majority that acknowledges heartbeats
+    /// may still be unable to commit, and this node's state machine may hang.
     pub(crate) fn fail_late_reads(&mut self) {
         let now = self.now;
         let applied = self.apply.applied;
@@ -231,7 +238,8 @@ impl Raft {
         self.fail_reads(late);
     }
 
-    /// Ends the rounds that a majority has answered, and answers the reads whose index is applied.
+    /// Ends the rounds that a majority has acknowledged, and serves the reads whose index is
+    /// applied.
     pub(crate) fn answer_reads(&mut self) {
         let me = self.me().node;
         let Role::Leader(leadership) = &self.role else {
@@ -242,13 +250,13 @@ impl Raft {
             return;
         }
 
-        // The leader needs no heartbeat to know that it follows itself.
+        // The leader counts itself as having acknowledged every round.
         let round = |node: NodeId| match leadership.peers.get(&node) {
             Some(peer) => peer.round,
             None if node == me => u64::MAX,
             None => 0,
         };
-        // Each voter's answer shows that it had not elected another leader when it received the
+        // Each voter's response shows that it had not elected another leader when it received the
         // heartbeat.
         let confirmed = quorum::reached(self.membership(), round);
 

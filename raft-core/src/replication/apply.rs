@@ -11,29 +11,30 @@ use crate::raft::Raft;
 use crate::types::{Index, NodeId};
 use crate::util::queue::Dequeue;
 
+/// The progress of the state machine (`lastApplied`), and the driver's pending reads of the log.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct ApplyState {
     /// The last entry that was handed to the driver.
     pub(crate) handed: Index,
     /// The last entry that the driver has applied.
     pub(crate) applied: Index,
-    /// The last index and the size of each job between the two.
+    /// The last index and the size of each apply job that the driver has not completed.
     pending: VecDeque<(Index, usize)>,
     pending_bytes: usize,
     /// Entries that the driver is reading from the log, each with their purpose and first index.
     pub(crate) fetches: BTreeMap<FetchId, (Purpose, Index)>,
     /// Whether one of the fetches is for the state machine.
     fetching: bool,
-    /// When the next such fetch is allowed.
+    /// The earliest tick at which entries may be fetched for the state machine again.
     pub(crate) fetch_not_before: u64,
 }
 
 /// Why entries are fetched from the log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) enum Purpose {
-    /// To apply them on this node.
+    /// The entries are for this node's state machine.
     Apply,
-    /// To send them to this peer.
+    /// The entries are for replication to this peer.
     Peer(NodeId),
 }
 
@@ -50,7 +51,8 @@ impl ApplyState {
         }
     }
 
-    /// The driver has applied everything up to `index`. Returns false if that is impossible.
+    /// Records that the driver has applied everything up to `index`. Returns false if `index` was
+    /// not handed out, or is below the applied index.
     pub(crate) fn complete(&mut self, index: Index) -> bool {
         let last = self.pending.back().map_or(self.applied, |&(last, _)| last);
         // A driver that reports the wrong index could skip entries or apply them twice.
@@ -65,8 +67,8 @@ impl ApplyState {
         true
     }
 
-    /// A snapshot that ends at `index` has replaced the state machine. Pending jobs do not matter
-    /// any more.
+    /// Records that a snapshot that ends at `index` has replaced the state machine, and forgets the
+    /// pending apply jobs.
     pub(crate) fn replaced(&mut self, index: Index) {
         self.applied = index;
         self.pending.clear();
@@ -98,8 +100,8 @@ impl Raft {
             if let Some((entries, bytes)) = self.log.slice(from, to, self.config.batch_bytes_max) {
                 self.hand_out(entries, bytes);
             } else if self.now >= self.apply.fetch_not_before {
-                // The entries are not in memory any more, for example after a restart. Those that
-                // are not durable yet still are.
+                // The entries are not in memory any more, for example after a restart. Entries that
+                // are not durable yet are always cached, so the fetch ends before them.
                 self.apply.fetching = true;
                 self.fetch(Purpose::Apply, from, to.min(self.durable_index()));
             } else {
@@ -118,7 +120,8 @@ impl Raft {
         }
     }
 
-    /// Hands out these entries, or only those up to a snapshot point.
+    /// Emits an [`Effect::Apply`] with these entries. If one of them is a snapshot point, stops
+    /// there and requests a snapshot.
     fn hand_out(&mut self, entries: Entries, bytes: usize) {
         let point = self.snapshot_point(&entries, bytes);
         let (entries, bytes) = match point {
@@ -152,7 +155,7 @@ impl Raft {
     }
 
     pub(crate) fn on_fetched(&mut self, id: FetchId, entries: Vec<Entry>) {
-        // The driver has already answered this job.
+        // The driver has already completed this fetch.
         let Some((purpose, from)) = self.apply.fetches.remove(&id) else {
             return;
         };
@@ -165,7 +168,7 @@ impl Raft {
             .map(|(_, entry)| entry)
             .collect();
 
-        // After an empty answer, the next fetch waits. Otherwise a driver that cannot read would be
+        // After an empty result, the next fetch waits. Otherwise a driver that cannot read would be
         // asked in an endless loop.
         let retry_at = if valid.is_empty() {
             self.now + u64::from(self.config.heartbeat_ticks)

@@ -33,7 +33,7 @@ impl Raft {
         if on_majority > self.commit && has_own_term {
             self.commit_to(on_majority);
             self.report_outcomes();
-            // A committed joint membership can now be left.
+            // A committed joint configuration can now be left.
             self.continue_change();
         }
     }
@@ -83,15 +83,15 @@ impl Raft {
         }
     }
 
-    /// Whether this node leads, and a follower that was sent the whole log does not know yet how
-    /// much of it is committed. See [`Raft::broadcast_commit`].
+    /// Whether this node is the leader, and a follower that was sent the whole log has not been
+    /// sent the current commit index. See [`Raft::broadcast_commit`].
     #[must_use]
     pub fn needs_commit_broadcast(&self) -> bool {
         let Role::Leader(leadership) = &self.role else {
             return false;
         };
 
-        // A follower that lacks entries learns the commit index with its next append.
+        // A follower that lacks entries learns the commit index with the next `AppendEntries`.
         let last = self.log.last().index;
         let mut peers = leadership.peers.values();
         peers.any(|peer| peer.sent_commit < self.commit && peer.has_all(last))
@@ -99,12 +99,12 @@ impl Raft {
 
     /// Sends the commit index to all followers now, if [`Raft::needs_commit_broadcast`] is true.
     ///
-    /// Without this call, followers learn it from the next append or heartbeat. After the last
-    /// write before a pause, that takes up to a heartbeat interval. Call this only if clients wait
-    /// on followers, and after a short delay. Otherwise it costs an additional round of messages
-    /// for each write.
+    /// Without this call, followers learn it from the next `AppendEntries` or heartbeat. After the
+    /// last write before a pause, that takes up to a heartbeat interval. Call this only if clients
+    /// wait on followers, and after a short delay. Otherwise it costs an additional round of
+    /// messages for each write.
     pub fn broadcast_commit(&mut self) {
-        // Otherwise the next append or heartbeat is early enough, or already in flight.
+        // Otherwise the next `AppendEntries` or heartbeat is early enough, or already in flight.
         if self.needs_commit_broadcast() {
             self.step(Self::send_heartbeats);
         }

@@ -1,17 +1,17 @@
-//! Turns all inputs since the last call into as few effects as possible: one disk write, one append
-//! per peer, and one read round.
+//! Batching: turns all inputs since the last flush into as few effects as possible. These are one
+//! disk write, one `AppendEntries` per peer, and one read round.
 
 use crate::effect::{Effect, PersistJob};
 use crate::log::entries::Entries;
 use crate::raft::Raft;
 use crate::role::{Leadership, Role};
 
-/// The largest entries in memory for which [`Raft::is_flushed`] compares two states.
+/// The largest log cache, in bytes, for which the debug check [`Raft::is_flushed`] clones the node.
 const COMPARED_BYTES_MAX: usize = 1 << 14;
 
 impl Raft {
-    /// Whether [`Raft::flush`] may do anything. Usually it would not, and this check is much
-    /// cheaper.
+    /// Whether [`Raft::flush`] may have work to do. Usually it has none, and this check is much
+    /// cheaper than a flush.
     #[inline]
     pub(crate) fn may_flush(&self) -> bool {
         let leads = match &self.role {
@@ -38,12 +38,12 @@ impl Raft {
             || !leadership.peers.values().all(|peer| peer.has_all(last))
     }
 
-    /// Whether [`Raft::flush`] really does nothing. Builds with debug assertions compare this with
-    /// [`Raft::may_flush`].
+    /// Whether [`Raft::flush`] would leave the state unchanged. Builds with debug assertions
+    /// compare this with [`Raft::may_need_flush`].
     pub(crate) fn is_flushed(&self) -> bool {
-        // This copies the whole state, and tests would spend half of their time here. So skip three
-        // of four calls, and states with many entries in memory. An error remains visible while
-        // time passes. The choice depends only on the state, so that a run can be repeated.
+        // The check clones the whole state, and tests would spend half of their time here. So skip
+        // three of four calls, and states with many entries in memory. An error remains visible
+        // while time passes. The choice depends only on the state, so that a run can be repeated.
         let number = self.now ^ self.log.last().index.0;
         if !number.is_multiple_of(4) || self.log.cache_bytes() > COMPARED_BYTES_MAX {
             return true;
@@ -54,21 +54,22 @@ impl Raft {
         flushed == *self
     }
 
-    /// Creates all effects that are possible now.
+    /// Creates all effects that are due: messages, the disk write, apply jobs, snapshots and read
+    /// results.
     pub(crate) fn flush(&mut self) {
-        // The appends come before the leader's own disk write, so that all disks work at the same
-        // time (thesis §10.2.1).
+        // `AppendEntries` is sent before the leader's own disk write, so that all disks work at the
+        // same time (thesis §10.2.1).
         if matches!(self.role, Role::Leader(_)) {
             self.promote_learners();
             self.flush_replication();
             self.flush_transfer();
         }
 
-        // Before applying: then the record of a snapshot is in a later write than its entries, and
-        // cannot become durable without them.
+        // Write before applying. Then the record of a snapshot is in a later write than its
+        // entries, and cannot become durable without them.
         self.flush_writes();
 
-        // The snapshot comes before the entries that follow it.
+        // A received snapshot is installed before the entries after it are applied.
         self.flush_install_snapshot();
         self.flush_apply();
         // A snapshot needs the membership at the last entry that was handed out, but no older one.
@@ -76,7 +77,7 @@ impl Raft {
             self.memberships.forget_before(self.apply.handed);
         }
 
-        // After applying, so that the snapshot contains as much as possible.
+        // Take a snapshot after applying, so that it contains as much as possible.
         if self.is_snapshot_due() {
             self.take_snapshot();
         }
@@ -85,11 +86,11 @@ impl Raft {
             self.flush_forwarded_reads();
         }
 
-        // Last, because all steps above may need entries from memory.
+        // Evict last, because all steps above may need cached entries.
         self.trim_log_cache();
     }
 
-    /// Removes old entries from memory. The driver can read them from the log again.
+    /// Evicts old entries from the log cache. The driver can read them from the log again.
     fn trim_log_cache(&mut self) {
         let bytes_max = self.config.log_cache_bytes_max;
         if self.log.cache_bytes() <= bytes_max {
@@ -139,7 +140,7 @@ impl Raft {
             (write.state || self.commit > self.stored_commit).then(|| self.hard_state());
         self.stored_commit = self.commit;
 
-        // The log may only be compacted when this record is durable.
+        // The log may only be compacted when the snapshot's record is durable.
         if let Some(snapshot) = &write.snapshot {
             self.snapshots.note_recording(write.id, snapshot.clone());
         }
@@ -151,7 +152,7 @@ impl Raft {
             replaces_log: write.replaces_log,
             truncate_from: write.truncate_from,
             // The leader sends commands to a full disk only if the cluster needs them there.
-            use_reserve: self.full && !entries.is_empty(),
+            use_reserve: self.disk_full.is_full() && !entries.is_empty(),
             entries,
         };
         self.outbox.push(Effect::Persist(job));

@@ -8,8 +8,8 @@ use crate::raft::Raft;
 use crate::types::{Index, LogId, MemberId};
 
 impl Raft {
-    /// Rejects an append that contradicts a committed entry, or that would leave a log without any
-    /// membership. No correct leader sends these.
+    /// Rejects an `AppendEntries` that contradicts a committed entry, or that would leave a log
+    /// without any membership. No correct leader sends such a request.
     pub(crate) fn check_append(&self, prev: LogId, entries: &Entries) -> Result<(), Rejected> {
         // Fast path: the entries continue this log, so all of them are new.
         if prev == self.log.last() {
@@ -19,12 +19,14 @@ impl Raft {
             };
         }
 
-        let mut ids = [prev].into_iter().chain(entries.iter().map(|it| it.id));
+        let mut ids = [prev]
+            .into_iter()
+            .chain(entries.iter().map(|entry| entry.id));
         if let Some(id) = ids.find(|&id| self.contradicts_committed(id)) {
             return Err(Rejected::CommittedConflict(id.index));
         }
 
-        // The logs differ before the new entries, so these cannot be judged.
+        // The consistency check will fail, so the new entries need no further checks.
         if !self.matches_at(prev) {
             return Ok(());
         }
@@ -46,9 +48,9 @@ impl Raft {
         entry.id.index <= self.log.base().index || self.log.contains(entry.id)
     }
 
-    /// Handles an append of the current leader (AppendEntries, paper fig. 2). It has passed
+    /// Handles an `AppendEntries` of the current leader (paper fig. 2), which has passed
     /// `check_append`.
-    pub(crate) fn on_append_request(
+    pub(crate) fn on_append_entries(
         &mut self,
         from: MemberId,
         id: RequestId,
@@ -65,7 +67,7 @@ impl Raft {
             let result = AppendResult::Conflict {
                 prev: prev.index,
                 hint,
-                has_claim: self.claim.is_some(),
+                has_claim: self.claim.is_active(),
             };
             self.send(from, Message::AppendResponse { id, result }, None);
             return;
@@ -81,15 +83,15 @@ impl Raft {
         let verified = rejected_from.map_or(verified, Index::previous);
         self.append_new(new);
 
-        // A late append may prove less than an earlier one.
+        // A delayed request may verify less of the log than an earlier one.
         self.verified = self.verified.max(verified);
-        // Entries after `verified` may differ from the leader's, even if they have been committed
-        // there.
+        // Entries after the verified index may differ from the leader's, even if they have been
+        // committed there.
         self.commit_to(commit.min(self.verified));
 
         let match_index = verified.max(self.commit.min(self.verified));
         // The leader stops sending commands until this node reports free space.
-        let result = if self.full {
+        let result = if self.disk_full.is_full() {
             AppendResult::Full(match_index)
         } else {
             AppendResult::Matched(match_index)
@@ -103,8 +105,8 @@ impl Raft {
         );
     }
 
-    /// Skips the entries that this log already has. An old or repeated append therefore truncates
-    /// nothing.
+    /// Skips the entries that this log already has. A delayed or repeated `AppendEntries` therefore
+    /// truncates nothing.
     #[inline]
     pub(crate) fn skip_known(&self, prev: LogId, entries: Entries) -> Entries {
         if prev.index >= self.log.last().index {
@@ -116,7 +118,7 @@ impl Raft {
         entries.skip(count)
     }
 
-    /// Appends entries of which this log lacks the first.
+    /// Appends entries that this log does not have yet, after truncating any conflicting entries.
     #[inline]
     pub(crate) fn append_new(&mut self, new: Entries) {
         let Some(first) = new.first().map(|first| first.id.index) else {
@@ -142,24 +144,25 @@ impl Raft {
 
     /// Handles a heartbeat of the current leader. Commits only entries that are known to match the
     /// leader's log.
-    pub(crate) fn on_heartbeat_request(&mut self, from: MemberId, id: RequestId, commit: Index) {
+    pub(crate) fn on_heartbeat(&mut self, from: MemberId, id: RequestId, commit: Index) {
         self.commit_to(commit.min(self.verified));
 
-        // Reporting only what is on disk keeps the response from waiting. The leader needs it at
-        // once to confirm its leadership.
+        // Report only durable entries, so that the response does not wait for the disk. The leader
+        // needs it at once to confirm its leadership.
         let match_index = self.verified.min(self.durable_index());
         let response = Message::HeartbeatResponse {
             id,
             match_index,
-            full: self.full,
-            unusable: self.unusable,
+            full: self.disk_full.is_full(),
+            unusable: self.usability.is_unusable(),
             stalls: self.stalls(),
-            delays: self.delays,
+            delays: self.own_delays.latest(),
         };
         self.send(from, response, Some(match_index));
     }
 
-    /// Removes the entries from `from` on, and undoes their effects.
+    /// Removes the entries from `from` on, and undoes their memberships and pending
+    /// acknowledgements.
     fn truncate(&mut self, from: Index) {
         assert!(
             from > self.commit,

@@ -1,4 +1,5 @@
-//! Replication on the leader (paper §5.3): appends, heartbeats, and the responses to them.
+//! Replication on the leader (paper §5.3): sends `AppendEntries` and heartbeats, and handles their
+//! responses.
 
 use alloc::vec::Vec;
 
@@ -24,8 +25,8 @@ impl Raft {
         self.find_slow_members();
         self.transfer_if_impaired();
 
-        // CheckQuorum: a leader that no majority answers may have been replaced already. It steps
-        // down, so that its clients look for the new leader (thesis §6.2).
+        // CheckQuorum: a leader that hears from no majority may have been replaced already. It
+        // steps down, so that its clients look for the new leader (thesis §6.2).
         if self.quorum_silent_ticks() >= u64::from(self.config.election_timeout_ticks) {
             self.outbox
                 .push(Effect::Event(Event::QuorumLost { term: self.term }));
@@ -46,7 +47,7 @@ impl Raft {
         }
     }
 
-    /// How long ago a majority had last answered this leader.
+    /// For how many ticks this leader has lacked responses from a quorum.
     fn quorum_silent_ticks(&self) -> u64 {
         let Role::Leader(leadership) = &self.role else {
             return 0;
@@ -80,13 +81,13 @@ impl Raft {
             peer.sent_commit = commit;
         }
 
-        // The reads are confirmed when a majority has answered this round.
+        // The reads are confirmed when a majority has responded to this round.
         if starts_reads {
             leadership.reads.begin(number, commit, reads_until);
         }
 
-        // By position, because `send` needs the whole node and must not hold a reference to the
-        // peers.
+        // Iterate by position, because `send` needs the whole node and must not hold a reference to
+        // the peers.
         for nth in 0.. {
             let Some(peer) = self.peer_at(nth) else {
                 return;
@@ -127,7 +128,8 @@ impl Raft {
         peer.delays = delays;
 
         let advanced = peer.note_matched(match_index, last, newest);
-        // The response to the snapshot may be lost. This one shows that the snapshot has arrived.
+        // The response to the snapshot may be lost. A heartbeat response also shows that the
+        // snapshot has arrived.
         if matches!(peer.mode, Mode::Snapshot { .. }) {
             peer.note_agreement(match_index, base);
         }
@@ -137,18 +139,18 @@ impl Raft {
         if is_overdue {
             self.ask_about_appends(from, sent);
         }
-        // The append response that acknowledged these entries may have been lost.
+        // The `AppendEntries` response that acknowledged these entries may have been lost.
         if advanced {
             self.advance_commit();
         }
     }
 
-    /// Asks a peer whether it has received the entries up to `sent`, with an empty append. That
-    /// follows the others on their way, so the peer refuses it only if one is lost. Sending the
-    /// entries again would make a slow link slower.
+    /// Sends an empty `AppendEntries` to check that a peer has received the entries up to `sent`.
+    /// It travels behind the requests in flight, so the peer rejects it only if one of them is
+    /// lost. Sending the entries again would make a slow link slower.
     fn ask_about_appends(&mut self, peer: MemberId, sent: Index) {
         let Some(term) = self.log.term_at(sent) else {
-            // They are compacted, so the peer needs a snapshot in any case.
+            // The entries in flight are compacted, so the peer needs a snapshot in any case.
             self.with_peer(peer.node, |peer| peer.become_probing(sent));
             return;
         };
@@ -163,7 +165,7 @@ impl Raft {
         self.send(peer, message, None);
     }
 
-    pub(crate) fn on_append_response(
+    pub(crate) fn on_append_entries_response(
         &mut self,
         from: MemberId,
         id: RequestId,
@@ -192,14 +194,14 @@ impl Raft {
                 }
                 let advanced = peer.note_matched(index, last, newest);
                 peer.note_full(matches!(result, AppendResult::Full(_)), id.number);
-                // Another copy of a committed entry decides nothing.
+                // Another replica of an already committed entry cannot advance the commit index.
                 if advanced && index > self.commit {
                     self.advance_commit();
                 }
             }
             // The logs differ at `prev`. Search for the last common entry from the follower's hint
-            // on (paper §5.3). Only the answer to an append in flight or to the current probe
-            // counts. Others are outdated.
+            // on (paper §5.3). Only the response to a request in flight or to the current probe
+            // counts. Other responses are stale.
             AppendResult::Conflict { prev, hint, .. }
                 if prev > peer.match_index
                     && (peer.is_under_way(id.number) || peer.is_asked(prev)) =>
@@ -215,7 +217,7 @@ impl Raft {
                 let next = peer.next_after_conflict(prev, agreed);
                 peer.become_probing(next);
             }
-            // This conflict is outdated. But the append that it refused may have to be sent again.
+            // This conflict is stale, but the rejected `AppendEntries` may have to be sent again.
             AppendResult::Conflict { .. } => {
                 let has_lost_entries = peer.note_overtaken(id.number);
                 if has_lost_entries {
@@ -245,7 +247,8 @@ impl Raft {
             // Fast path: most peers are up to date.
             if !peer.has_all(last) {
                 let node = peer.member.node;
-                // Until the peer is up to date, or the limits for unanswered appends are reached.
+                // Send until the peer is up to date, or the limits on requests in flight are
+                // reached.
                 while self.send_next(node) {}
             }
         }
@@ -257,8 +260,8 @@ impl Raft {
         self.answer_reads();
     }
 
-    /// Sends one append to a peer, if it needs one and may receive it. Returns whether another one
-    /// may follow.
+    /// Sends the next `AppendEntries` to a peer, if the peer needs one and flow control allows it.
+    /// Returns whether another one may follow.
     fn send_next(&mut self, node: NodeId) -> bool {
         let last = self.log.last().index;
         let Role::Leader(leadership) = &self.role else {
@@ -311,7 +314,7 @@ impl Raft {
             None if probing => (Entries::NONE, 0),
             None => {
                 // The entries are only on disk. They are sent when the driver has read them. If the
-                // last read gave nothing useful, wait before the next one, or it would never end.
+                // last read gave nothing useful, wait before the next one, to avoid a busy loop.
                 if self.now >= peer.fetch_not_before {
                     self.with_peer(node, |peer| peer.fetching = true);
                     self.fetch(Purpose::Peer(node), next, last);
@@ -322,12 +325,12 @@ impl Raft {
 
         let sent_all = prev.index.plus(entries.count() as u64) >= last;
         self.send_append(node, prev, entries, bytes);
-        // A probe has to be answered first.
+        // After a probe, the next request has to wait for the response.
         !probing && !sent_all
     }
 
-    /// Sends `entries`, which follow `prev` and have `bytes` in total. Without entries, it is a
-    /// probe.
+    /// Sends an `AppendEntries` with `entries`, which follow `prev` and have `bytes` in total. A
+    /// probe may have no entries.
     fn send_append(&mut self, node: NodeId, prev: LogId, entries: Entries, bytes: usize) {
         let number = self.next_number();
         let last = entries.last().map_or(prev.index, |entry| entry.id.index);
@@ -356,10 +359,10 @@ impl Raft {
         self.send(member, message, None);
     }
 
-    /// The commit index for the followers.
+    /// The commit index to send to the followers (`leaderCommit`).
     ///
-    /// They may ignore a removed node as soon as they know that its removal is committed. But a
-    /// leader that leaves still has to transfer its leadership. So its successor tells them.
+    /// A leader that is being removed withholds the commit of its removal, and leaves that to its
+    /// successor. Otherwise the followers could ignore it before it has transferred its leadership.
     pub(crate) fn commit_to_send(&self) -> Index {
         if self.membership().contains(self.me()) {
             self.commit
@@ -369,7 +372,7 @@ impl Raft {
         }
     }
 
-    /// Sends entries that the driver has read from the log, starting at `from`.
+    /// Sends a peer the entries that the driver has read from the log for it, starting at `from`.
     pub(crate) fn on_fetched_for_peer(
         &mut self,
         node: NodeId,
@@ -408,6 +411,8 @@ impl Raft {
         }
     }
 
+    /// Calls `act` with the progress of peer `node`. Returns `None` if this node is not the leader,
+    /// or has no such peer.
     pub(crate) fn with_peer<T>(
         &mut self,
         node: NodeId,

@@ -1,7 +1,7 @@
-//! What the leader knows about a peer's log, and what it may send to the peer next.
+//! The leader's replication progress for one peer: `nextIndex`, `matchIndex` and flow control.
 //!
 //! Invariants: `match_index < next_index`, and `match_index` decreases only if the peer's disk was
-//! damaged or rolled back.
+//! corrupted or rolled back.
 
 use alloc::collections::VecDeque;
 
@@ -12,7 +12,7 @@ use crate::extensions::health::slow_members::Delays;
 use crate::types::{Index, LogId, MemberId};
 use crate::util::queue::Dequeue;
 
-/// An append that was not answered yet.
+/// An `AppendEntries` request that the peer has not acknowledged yet.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct InFlight {
     pub(crate) number: u64,
@@ -21,28 +21,29 @@ pub(crate) struct InFlight {
     pub(crate) sent_at: u64,
 }
 
-/// A probe that was not answered yet.
+/// A probe to which the peer has not responded yet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct ProbeSent {
     pub(crate) number: u64,
     pub(crate) sent_at: u64,
 }
 
-/// The part of the log that a peer needs after a long transfer.
+/// The entries that compaction retains for a peer, so that it can catch up after a long snapshot
+/// transfer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct CatchUp {
-    /// The last entry of the snapshot that it has received.
+    /// The last entry of the snapshot that the peer has received.
     pub(crate) from: Index,
-    /// Snapshots after this entry no longer wait for the peer.
+    /// When a snapshot ends after this index, compaction no longer waits for the peer.
     pub(crate) until: Index,
 }
 
 /// How the leader sends entries to a peer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) enum Mode {
-    /// The leader looks for the last common entry, with one append at a time.
+    /// The leader looks for the last common entry, with one `AppendEntries` at a time.
     Probe(Option<ProbeSent>),
-    /// The logs match up to `next_index`. Appends follow each other without waiting for responses.
+    /// The logs match up to `next_index`. `AppendEntries` requests are pipelined.
     Replicate,
     /// The peer receives a snapshot. Until the transfer ends, it gets only heartbeats.
     Snapshot {
@@ -53,7 +54,7 @@ pub(crate) enum Mode {
     },
 }
 
-/// The most times that the wait for the answer to a probe doubles.
+/// How often the timeout for the response to a probe can double.
 const PROBE_DOUBLINGS_MAX: u32 = 4;
 
 /// The state of replication to one peer.
@@ -62,26 +63,33 @@ pub(crate) struct Progress {
     pub(crate) member: MemberId,
     /// The highest entry that is known to be on the peer's disk (matchIndex, paper fig. 2).
     pub(crate) match_index: Index,
-    /// The leader's newest request when a response last confirmed `match_index`. Older requests
-    /// cannot prove that the peer has lost entries since.
+    /// The number of the leader's newest request when a response last confirmed `match_index`.
+    /// Older requests cannot prove that the peer has lost entries since.
     pub(crate) shown_at: u64,
     /// The next entry to send (nextIndex, paper fig. 2).
     pub(crate) next_index: Index,
     pub(crate) mode: Mode,
-    /// How many probes in a row were not answered in time, up to [`PROBE_DOUBLINGS_MAX`].
+    /// How many probes in a row have timed out, up to [`PROBE_DOUBLINGS_MAX`].
     pub(crate) probes_lost: u32,
     pub(crate) in_flight: VecDeque<InFlight>,
     in_flight_bytes: usize,
-    /// Set if the connection for entries has broken since `match_index` last rose.
-    pub(crate) interruptions: Option<Interruptions>,
-    /// When the peer last answered. Until it has, this is when the leader started to count it.
+    /// The tick of the peer's last response. Before the first response, the tick at which the
+    /// leader began to track the peer.
     pub(crate) heard_at: u64,
-    /// Whether the peer has answered in this term.
+    /// Whether the peer has responded in this term.
     pub(crate) heard: bool,
-    /// The newest heartbeat round that the peer has answered.
+    /// The newest heartbeat round that the peer has acknowledged.
     pub(crate) round: u64,
     /// The commit index that was last sent to the peer.
     pub(crate) sent_commit: Index,
+    /// Whether the driver is reading entries for this peer.
+    pub(crate) fetching: bool,
+    /// The earliest tick at which entries may be fetched for this peer again.
+    pub(crate) fetch_not_before: u64,
+    /// Set while the peer catches up after a long snapshot transfer.
+    pub(crate) catch_up: Option<CatchUp>,
+
+    // The health of the peer, for our extensions.
     /// Whether the peer last reported a full disk.
     pub(crate) full: bool,
     /// Whether clients cannot connect to the peer, according to its last heartbeat response. None
@@ -89,21 +97,17 @@ pub(crate) struct Progress {
     pub(crate) unusable: Option<bool>,
     /// Whether the peer last reported that too many voters are silent for it to win an election.
     pub(crate) lacks_quorum: bool,
-    /// The stalls of its disk in its last heartbeat response.
+    /// The disk stalls that the peer has reported in its last heartbeat response.
     pub(crate) stalls: Stalls,
-    /// The delays in its last heartbeat response.
+    /// The fsync latency and CPU wait that the peer has reported in its last heartbeat response.
     pub(crate) delays: Delays,
-    /// Whether the driver is reading entries for this peer.
-    pub(crate) fetching: bool,
-    /// When the next such request is allowed.
-    pub(crate) fetch_not_before: u64,
-    /// Set while the peer catches up after a long transfer.
-    pub(crate) catch_up: Option<CatchUp>,
+    /// Set if the connection for entries has broken since `match_index` last rose.
+    pub(crate) interruptions: Option<Interruptions>,
 }
 
 impl Progress {
-    /// A peer that the leader knows nothing about. It assumes that the logs are equal, until a
-    /// response shows otherwise (paper fig. 2).
+    /// Creates the progress of a new peer, for a leader whose log ends at `last`. The leader
+    /// assumes that the logs are equal, until a response shows otherwise (paper fig. 2).
     pub(crate) fn new(member: MemberId, last: Index, now: u64) -> Self {
         Self {
             member,
@@ -114,19 +118,19 @@ impl Progress {
             probes_lost: 0,
             in_flight: VecDeque::new(),
             in_flight_bytes: 0,
-            interruptions: None,
             heard_at: now,
             heard: false,
             round: 0,
             sent_commit: Index::ZERO,
+            fetching: false,
+            fetch_not_before: 0,
+            catch_up: None,
             full: false,
             unusable: None,
             lacks_quorum: false,
             stalls: Stalls::default(),
             delays: Delays::default(),
-            fetching: false,
-            fetch_not_before: 0,
-            catch_up: None,
+            interruptions: None,
         }
     }
 
@@ -156,7 +160,7 @@ impl Progress {
         );
     }
 
-    /// The number of unanswered appends, and their total size in bytes.
+    /// The number of `AppendEntries` requests in flight, and their total size in bytes.
     pub(crate) fn in_flight(&self) -> (usize, usize) {
         (self.in_flight.len(), self.in_flight_bytes)
     }
@@ -167,14 +171,14 @@ impl Progress {
         self.mode == Mode::Replicate && self.next_index > last
     }
 
-    /// Whether another append may be sent now.
+    /// Whether flow control allows another `AppendEntries` to this peer now.
     pub(crate) fn may_send(&self, config: &Config) -> bool {
         match self.mode {
-            // The peer would refuse entries until it has the snapshot.
+            // The peer would reject entries until it has the snapshot.
             Mode::Snapshot { .. } => false,
-            // Another probe would ask the same question again.
+            // Only one probe is in flight at a time, because a second would test the same index.
             Mode::Probe(sent) => sent.is_none(),
-            // Flow control: a slow peer must not fill the network with appends.
+            // Flow control: a slow peer must not fill the network with entries.
             Mode::Replicate => {
                 self.in_flight.len() < config.inflight_appends_max
                     && self.in_flight_bytes < config.inflight_bytes_max
@@ -182,7 +186,8 @@ impl Progress {
         }
     }
 
-    /// An append was sent. `last` is its last entry, or `prev` if it has none.
+    /// Records that `AppendEntries` request `request_number` was sent. `last_index` is the index of
+    /// its last entry, or of `prev` if it has none.
     pub(crate) fn note_sent(&mut self, number: u64, last: Index, bytes: usize, now: u64) {
         match &mut self.mode {
             // `next_index` stays until the peer confirms that the logs match there.
@@ -205,7 +210,7 @@ impl Progress {
                     sent_at: now,
                 });
                 self.in_flight_bytes += bytes;
-                // Assume success. The next append can follow at once.
+                // Assume success. The next request can follow at once.
                 self.next_index = last.next();
                 self.check_next();
             }
@@ -213,10 +218,11 @@ impl Progress {
         }
     }
 
-    /// A response shows that the logs match up to `index`. The leader's log ends at `last`, and its
-    /// newest request is `newest`. Returns whether this raised `match_index`.
+    /// Records a response that shows that the logs match up to `index`. The leader's log ends at
+    /// `last`, and its newest request is `newest`. Returns whether this raised `match_index`.
     pub(crate) fn note_matched(&mut self, index: Index, last: Index, newest: u64) -> bool {
-        // One response acknowledges all earlier appends too. Their own responses may be lost.
+        // One response acknowledges all earlier `AppendEntries` requests too. Their own responses
+        // may be lost.
         while let Some(oldest) = self.in_flight.dequeue_if(|oldest| oldest.last <= index) {
             self.in_flight_bytes -= oldest.bytes;
         }
@@ -237,32 +243,36 @@ impl Progress {
         advanced
     }
 
-    /// Stores whether the peer's disk is full, according to its response to append `number`.
+    /// Stores whether the peer's disk is full, according to its response to `AppendEntries` request
+    /// `number`.
     pub(crate) fn note_full(&mut self, full: bool, number: u64) {
         self.full = full;
 
-        // The peer has rejected the commands of this append. They must be sent again when it has
+        // The peer has rejected the commands of this request. They must be sent again when it has
         // space.
         if full && self.in_flight.iter().any(|append| append.number == number) {
             self.resend_unmatched();
         }
     }
 
-    /// The peer has refused append `number`, although it had acknowledged the entry before it.
-    /// Returns whether the peer has lost entries since.
+    /// Handles the rejection of `AppendEntries` request `number`, if the rejection seems stale: for
+    /// example, the peer has acknowledged the request's `prev` entry. Returns whether the peer has
+    /// lost entries since.
     pub(crate) fn note_overtaken(&mut self, number: u64) -> bool {
         let counts = self.is_under_way(number);
-        // The append was sent before the acknowledgement, so it had overtaken the one before.
+        // The rejected request was sent before the acknowledgement, so it has only overtaken an
+        // earlier request.
         if counts && number <= self.shown_at {
             self.resend_unmatched();
         }
 
-        // A peer that has lost entries would refuse every copy. So a heartbeat response has to show
+        // A peer that has lost entries would reject every copy. So a heartbeat response has to show
         // where the logs match now.
         counts && number > self.shown_at
     }
 
-    /// The peer has lost entries that it had acknowledged. Looks for the last common entry again.
+    /// Resets `match_index` and probes again, because the peer has lost entries that it had
+    /// acknowledged.
     pub(crate) fn forget_match(&mut self) {
         let next = self.match_index.next();
         self.match_index = Index::ZERO;
@@ -275,9 +285,9 @@ impl Progress {
         self.become_replicating();
     }
 
-    /// The last common entry was found.
+    /// Switches to pipelined replication, because the last common entry was found.
     pub(crate) fn become_replicating(&mut self) {
-        // Appends that are already in flight stay valid.
+        // Requests that are already in flight stay valid.
         if self.mode != Mode::Replicate {
             self.mode = Mode::Replicate;
             self.next_index = self.match_index.next();
@@ -285,7 +295,7 @@ impl Progress {
         }
     }
 
-    /// Searches for the last common entry, from `next` on.
+    /// Switches to probing for the last common entry, with `next` as the next index.
     pub(crate) fn become_probing(&mut self, next: Index) {
         self.mode = Mode::Probe(None);
         self.probes_lost = 0;
@@ -294,24 +304,25 @@ impl Progress {
         self.next_index = next.max(self.match_index.next());
         self.check_next();
 
-        // These appends were based on a wrong guess. Their responses are ignored.
+        // The requests in flight were based on a wrong `next_index`. Their responses are ignored.
         self.in_flight.clear();
         self.in_flight_bytes = 0;
     }
 
-    /// A transfer of a snapshot that ends at `last` has started.
+    /// Records that transfer `number` of a snapshot that ends at `last` has started.
     pub(crate) fn become_snapshot(&mut self, number: u64, last: Index) {
         self.become_probing(last.next());
         self.mode = Mode::Snapshot { number, last };
     }
 
-    /// The transfer has ended. `newest` is the number of the leader's newest request.
+    /// Returns to probing after a snapshot transfer. `newest` is the number of the leader's newest
+    /// request.
     pub(crate) fn end_snapshot(&mut self, sent: bool, newest: u64, now: u64) {
         // The peer may have caught up by other means in the meantime.
         if let Mode::Snapshot { last, .. } = self.mode {
             self.become_probing(if sent { last.next() } else { Index::ZERO });
-            // The next append waits for a heartbeat round. After a success, the response may still
-            // be on its way. After a failure, this limits how often a snapshot is sent.
+            // The next `AppendEntries` waits for a heartbeat round. After a success, the response
+            // may still be on its way. After a failure, this limits how often a snapshot is sent.
             self.mode = Mode::Probe(Some(ProbeSent {
                 number: newest,
                 sent_at: now,
@@ -334,11 +345,12 @@ impl Progress {
         }
     }
 
-    /// Whether a response to append `number` is still expected.
+    /// Whether a response to `AppendEntries` request `number` is still expected.
     pub(crate) fn is_under_way(&self, number: u64) -> bool {
         match self.mode {
             Mode::Probe(sent) => sent.is_some_and(|probe| probe.number == number),
-            // Later ones are in flight too, or are empty and ask about those.
+            // Requests after the oldest are in flight too, or are empty and check for lost
+            // requests.
             Mode::Replicate => {
                 (self.in_flight.front()).is_some_and(|oldest| oldest.number <= number)
             }
@@ -346,8 +358,9 @@ impl Progress {
         }
     }
 
-    /// Where to probe next. The peer has refused `refused`, and `agreed` is the last entry of the
-    /// leader that may match, according to the peer's hint.
+    /// The next index to probe after a failed consistency check. The peer has rejected the index
+    /// `rejected`, and `agreed` is the last entry of the leader that may match, according to the
+    /// peer's hint.
     pub(crate) fn next_after_conflict(&self, refused: Index, agreed: LogId) -> Index {
         // The search must go backwards, whatever the peer says. Otherwise it might never end.
         agreed
@@ -357,15 +370,16 @@ impl Progress {
             .max(self.match_index.next())
     }
 
-    /// Whether a response about `index` answers the current probe. On a slow link, several copies
-    /// of a probe may be in flight, and a response to any of them is valid.
+    /// Whether the current probe tests the entry at `index`. On a slow link, several copies of a
+    /// probe may be in flight, and a response to any of them is valid.
     pub(crate) fn is_asked(&self, index: Index) -> bool {
         matches!(self.mode, Mode::Probe(_)) && index == self.next_index.previous()
     }
 
-    /// The peer has answered heartbeat `number`, and reports a log that matches up to
-    /// `match_index`. While no entries are sent, only this shows that an append may be lost, or that
-    /// the peer has restarted. Returns whether to ask what has become of the appends in flight.
+    /// Records the response to heartbeat `number`, in which the peer reports `match_index`. Returns
+    /// whether the oldest `AppendEntries` in flight is overdue, so that the leader should check for
+    /// its loss. While no entries are sent, only heartbeats reveal a lost request or a restarted
+    /// peer.
     pub(crate) fn note_heartbeat_answered(
         &mut self,
         number: u64,
@@ -373,7 +387,7 @@ impl Progress {
         now: u64,
         config: &Config,
     ) -> bool {
-        // A message that was sent before an answered heartbeat may be lost. But it may also be
+        // A message that was sent before an acknowledged heartbeat may be lost. But it may also be
         // slow, or its response may wait for the peer's disk. So some time has to pass as well.
         let is_overdue = |sent: u64, sent_at: u64, wait_ticks: u32| {
             number > sent && now.saturating_sub(sent_at) >= u64::from(wait_ticks)
@@ -396,7 +410,8 @@ impl Progress {
                 if let Some(oldest) = self.in_flight.front_mut()
                     && is_overdue(oldest.number, oldest.sent_at, wait_ticks)
                 {
-                    // The question may be lost too, and is repeated after the same time.
+                    // The empty `AppendEntries` that checks for the loss may be lost too, and is
+                    // repeated after the same time.
                     oldest.sent_at = now;
                     return true;
                 }
@@ -419,7 +434,7 @@ mod tests {
     use super::*;
     use crate::types::{Incarnation, NodeId};
 
-    fn progress() -> Progress {
+    fn replicating_progress() -> Progress {
         let mut progress = Progress::new(
             MemberId {
                 node: NodeId(2),
@@ -435,53 +450,61 @@ mod tests {
     /// Late responses never decrease the match index or the next index. F-P9.
     #[test]
     fn late_answers_move_nothing_back() {
-        let mut p = progress();
-        assert!(p.note_matched(Index(5), Index(9), 1));
-        assert!(!p.note_matched(Index(3), Index(9), 1));
-        assert_eq!((p.match_index, p.next_index), (Index(5), Index(6)));
-        p.become_probing(Index(2));
-        assert_eq!(p.next_index, Index(6));
-        assert_eq!(p.next_after_conflict(Index(4), LogId::new(3, 1)), Index(6));
+        let mut progress = replicating_progress();
+        assert!(progress.note_matched(Index(5), Index(9), 1));
+        assert!(!progress.note_matched(Index(3), Index(9), 1));
         assert_eq!(
-            p.next_after_conflict(Index(9), LogId::new(20, 1)),
+            (progress.match_index, progress.next_index),
+            (Index(5), Index(6))
+        );
+        progress.become_probing(Index(2));
+        assert_eq!(progress.next_index, Index(6));
+        assert_eq!(
+            progress.next_after_conflict(Index(4), LogId::new(3, 1)),
+            Index(6)
+        );
+        assert_eq!(
+            progress.next_after_conflict(Index(9), LogId::new(20, 1)),
             Index(9),
             "a hint never leads forwards"
         );
     }
 
-    /// The disk of the peer hangs, so it answers only heartbeats. F-P24.
+    /// Probes back off while the peer's disk hangs, and the peer responds only to heartbeats.
+    /// F-P24.
     #[test]
     fn unanswered_probes_become_rare() {
         let config = Config::new(0);
-        let mut p = progress();
-        p.become_probing(Index(2));
+        let mut progress = replicating_progress();
+        progress.become_probing(Index(2));
         let mut sent = 0;
         for heartbeat in 1..=200 {
             let now = heartbeat * u64::from(config.heartbeat_ticks);
-            if p.may_send(&config) {
-                p.note_sent(heartbeat, Index(2), 100, now);
+            if progress.may_send(&config) {
+                progress.note_sent(heartbeat, Index(2), 100, now);
                 sent += 1;
             }
-            p.note_heartbeat_answered(heartbeat + 1, Index::ZERO, now, &config);
+            progress.note_heartbeat_answered(heartbeat + 1, Index::ZERO, now, &config);
         }
         assert!((20..30).contains(&sent), "{sent}");
     }
 
-    /// The limits for unanswered appends. One response can acknowledge several.
+    /// Flow control limits the number and the size of the requests in flight. One response can
+    /// acknowledge several.
     #[test]
     fn windows() {
         let mut config = Config::new(0);
         config.inflight_appends_max = 2;
         config.inflight_bytes_max = 100;
-        let mut p = progress();
-        p.note_sent(1, Index(2), 10, 0);
-        assert!(p.may_send(&config));
-        p.note_sent(2, Index(3), 10, 0);
-        assert!(!p.may_send(&config), "two are under way");
-        p.note_matched(Index(3), Index(3), 2);
-        assert!(p.may_send(&config));
-        p.note_sent(3, Index(4), 100, 0);
-        assert!(!p.may_send(&config), "100 bytes are under way");
-        assert!(p.is_under_way(3) && !p.is_under_way(2));
+        let mut progress = replicating_progress();
+        progress.note_sent(1, Index(2), 10, 0);
+        assert!(progress.may_send(&config));
+        progress.note_sent(2, Index(3), 10, 0);
+        assert!(!progress.may_send(&config), "two requests are in flight");
+        progress.note_matched(Index(3), Index(3), 2);
+        assert!(progress.may_send(&config));
+        progress.note_sent(3, Index(4), 100, 0);
+        assert!(!progress.may_send(&config), "100 bytes are in flight");
+        assert!(progress.is_under_way(3) && !progress.is_under_way(2));
     }
 }

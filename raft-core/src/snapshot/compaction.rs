@@ -7,13 +7,14 @@ use crate::role::Role;
 use crate::types::{Index, JobId};
 use crate::util::queue::Dequeue;
 
-/// After a transfer, a follower may take this many times as long to catch up, measured in entries.
-/// That is enough if it receives entries one and a half times as fast as clients write them.
+/// How much longer than its snapshot transfer a follower may take to catch up afterwards, as a
+/// factor on the entries that were written meanwhile. That is enough if it receives entries one and
+/// a half times as fast as clients write them.
 const CATCH_UP_FACTOR: u64 = 2;
 
 impl Raft {
-    /// Writes up to `job` are on disk. If one of them recorded a snapshot, the log can be
-    /// compacted.
+    /// Compacts the log if one of the writes up to `job`, which are durable now, has recorded a
+    /// snapshot.
     pub(crate) fn on_snapshots_durable(&mut self, job: JobId) {
         // Fast path: no snapshot is waiting for the disk.
         if self.snapshots.recording.is_empty() {
@@ -27,7 +28,7 @@ impl Raft {
 
         let mut recorded = false;
         while let Some((_, snapshot)) = self.snapshots.recording.dequeue_if(|(id, _)| *id <= job) {
-            // From now on, followers receive this one.
+            // From now on, followers receive this snapshot.
             self.snapshots.durable = Some(snapshot);
             recorded = true;
         }
@@ -62,20 +63,26 @@ impl Raft {
         let end = snapshot.last.index;
         let mut up_to = retained_from(end);
 
-        // Followers do not send entries, so they have nobody to keep them for.
+        // Only a leader retains additional entries for its peers.
         if let Role::Leader(leadership) = &mut self.role {
             let timeout = u64::from(self.config.election_timeout_ticks);
             for peer in leadership.peers.values_mut() {
-                // Its time is over, or a full disk keeps it from catching up or needs the space.
-                if peer.catch_up.is_some_and(|it| end > it.until) || peer.full || self.full {
+                // Stop retaining entries for a peer that took too long to catch up, or if its disk
+                // or this node's is full.
+                if peer.catch_up.is_some_and(|catch_up| end > catch_up.until)
+                    || peer.full
+                    || self.disk_full.is_full()
+                {
                     peer.catch_up = None;
                 }
 
                 // Keep what live followers still need. The previous snapshot limits this, so that a
                 // slow follower cannot make the log grow forever.
                 if peer.heard && self.now - peer.heard_at < timeout {
-                    let limit = retained_from(previous);
-                    let limit = peer.catch_up.map_or(limit, |it| limit.min(it.from));
+                    let retained = retained_from(previous);
+                    let limit = peer
+                        .catch_up
+                        .map_or(retained, |catch_up| retained.min(catch_up.from));
                     up_to = up_to.min(peer.match_index.max(limit));
                 }
 
@@ -90,7 +97,8 @@ impl Raft {
             }
         }
 
-        // Such entries help no follower, and damaged ones would cost the next start its log.
+        // Compact as far as the driver has requested. These entries help no follower, and corrupt
+        // ones would make the next start lose the log.
         let up_to = up_to.max(self.snapshots.unwanted_to.min(end));
 
         // The earlier snapshot may already have allowed more than this one.

@@ -10,15 +10,13 @@
 
 use alloc::vec::Vec;
 
-use crate::extensions::rollback::fork::History;
-use crate::extensions::rollback::survey::{Phase, Silence};
 use crate::message::{AppendResult, Envelope, Message, RequestId};
 use crate::raft::Raft;
 use crate::read::follower_read::ForwardedReads;
 use crate::read::read_index::{Moved, ReadOrigin, Reads};
 use crate::replication::progress::{Mode, Progress};
 use crate::role::{Campaign, Leadership, Role};
-use crate::types::{Index, JobId, LogId, MemberId, NodeId, Term};
+use crate::types::{Index, JobId, MemberId, NodeId, Term};
 use crate::util::rng::Rng;
 
 /// The current time in every canonical state. It is large enough to subtract every age from it.
@@ -85,7 +83,7 @@ impl RequestNumbers {
 #[doc(hidden)]
 impl Envelope {
     /// The member that sent the request, and the request's id. For a response, this is the request
-    /// that it answers.
+    /// that it responds to.
     pub fn request(&mut self) -> (MemberId, &mut RequestId) {
         let from = self.from.member;
         let to = self.to;
@@ -108,7 +106,8 @@ impl Envelope {
         }
     }
 
-    /// Forgets which append a successful response answers. The leader handles all of them alike.
+    /// Erases the request number of a successful `AppendEntries` response. The leader handles all
+    /// such responses alike.
     pub fn forget_append_number(&mut self) {
         if let Message::AppendResponse {
             id,
@@ -119,7 +118,8 @@ impl Envelope {
         }
     }
 
-    /// Renames the request, if `member` has made it.
+    /// Passes the envelope's request id to `request` for renaming, if `member` has sent the
+    /// request.
     fn rename(&mut self, member: MemberId, request: &mut dyn FnMut(&mut RequestId)) {
         let (requester, id) = self.request();
         if requester == member {
@@ -145,19 +145,19 @@ impl Raft {
     pub fn canonicalize(&mut self) -> RequestNumbers {
         let transfers =
             matches!(&self.role, Role::Leader(leadership) if leadership.transfer.is_some());
-        // These parts contain times, numbers and node ids that are not renamed.
+        // The unsupported states contain times, numbers and node ids that are not renamed.
         let supported = self.outbox.is_drained()
             && self.apply.fetches.is_empty()
             && self.snapshots.taking().is_none()
             && self.snapshots.installing().is_none()
-            && !matches!(self.history, History::Disputed { .. })
+            && !self.fork_state.is_disputed()
             && !transfers;
         assert!(supported, "this state has no canonical form");
 
         // The role is reported again only if this node may have gained or lost its vote since.
         self.reported_at = self.memberships.current_at();
         self.forget_times();
-        self.canonicalize_survey();
+        self.survey.canonicalize(NOW, self.term);
         self.renumber_writes();
 
         let me = self.me();
@@ -216,30 +216,30 @@ impl Raft {
         RequestNumbers::PerPeer(per_peer.collect())
     }
 
-    /// Whether this node refuses votes or pre-votes because it has heard from a leader recently
+    /// Whether this node rejects votes or pre-votes because it has heard from a leader recently
     /// (thesis §4.2.3), or has just voted.
     #[must_use]
     pub fn hears_leader(&self) -> bool {
-        let silent = self.now.saturating_sub(self.leader_heard_at);
+        let silent = self.now.saturating_sub(self.election_timer.leader_heard_at);
         !matches!(self.role, Role::Leader(_))
-            && (self.has_just_voted
+            && (self.election_timer.has_just_voted
                 || self.leader.is_some()
-                    && !self.is_leader_disconnected
+                    && !self.election_timer.is_leader_disconnected
                     && silent < u64::from(self.config.election_timeout_ticks))
     }
 
     /// Lets this node behave as if it had heard nobody for an election timeout.
     pub fn forget_leader_contact(&mut self) {
-        self.has_just_voted = false;
+        self.election_timer.has_just_voted = false;
         // A leader needs no contact to another one.
         if !matches!(self.role, Role::Leader(_)) {
             let silent = 2 * u64::from(self.config.election_timeout_ticks);
             self.now = self.now.max(silent);
-            self.leader_heard_at = self.now - silent;
+            self.election_timer.leader_heard_at = self.now - silent;
         }
     }
 
-    /// Drops held messages that make no difference: refused votes and duplicates.
+    /// Drops held messages that make no difference: rejected votes and duplicates.
     pub fn forget_refusals(&mut self) {
         let mut kept = alloc::collections::VecDeque::new();
         for mut held in core::mem::take(&mut self.outbox.held) {
@@ -272,7 +272,7 @@ impl Raft {
         }
     }
 
-    /// Renames the requests of `member` that this node has not answered yet.
+    /// Renames the requests of `member` that this node has not responded to yet.
     pub fn rename(&mut self, member: MemberId, request: &mut dyn FnMut(&mut RequestId)) {
         for held in &mut self.outbox.held {
             held.envelope.rename(member, request);
@@ -300,14 +300,14 @@ impl Raft {
         self.now = NOW;
         // The search lets election timeouts come at any time.
         self.rng = Rng::new(&[]);
-        self.election_at = NOW + 2 * timeout - 1;
+        self.election_timer.deadline = NOW + 2 * timeout - 1;
         // Only leadership transfers compare this number, and they are not supported.
         self.leader_number = 0;
 
         match self.leader {
             // Without a leader, nothing compares this time.
-            Some(_) => past(&mut self.leader_heard_at),
-            None => self.leader_heard_at = 0,
+            Some(_) => past(&mut self.election_timer.leader_heard_at),
+            None => self.election_timer.leader_heard_at = 0,
         }
 
         future(&mut self.apply.fetch_not_before);
@@ -329,31 +329,13 @@ impl Raft {
                 future(&mut peer.fetch_not_before);
                 // The search lets probes be lost at any time.
                 peer.probes_lost = 0;
-                // Only `needs_commit_broadcast` reads it.
+                // Only `needs_commit_broadcast` reads the sent commit index.
                 peer.sent_commit = Index::ZERO;
             }
 
             for catch_up in leadership.catching_up.values_mut() {
                 past(&mut catch_up.began_at);
             }
-        }
-    }
-
-    /// Restarts the timeouts of the survey, and forgets the results that no longer decide anything.
-    fn canonicalize_survey(&mut self) {
-        let survey = &mut self.survey;
-        match &mut survey.phase {
-            Phase::Asking(round) => {
-                round.repeat_at = NOW;
-                round.silence = Silence::default();
-            }
-            Phase::CatchingUp { since } => *since = NOW,
-            Phase::Over => survey.best = LogId::ZERO,
-        }
-
-        // A node votes only in its current term.
-        if survey.term < self.term {
-            survey.term = Term::ZERO;
         }
     }
 
@@ -384,10 +366,10 @@ impl Raft {
     }
 
     /// Visits every number of a request that this node sent and may compare with a later message.
-    /// The node is the peer that received the request, or none if all peers received it.
+    /// `visit` also gets the peer that received the request, or `None` if all peers received it.
     fn each_number(&mut self, visit: &mut dyn FnMut(Option<NodeId>, &mut u64)) {
-        if let Phase::Asking(round) = &mut self.survey.phase {
-            visit(None, &mut round.number);
+        if let Some(number) = self.survey.round_number_mut() {
+            visit(None, number);
         }
         if let Some(leader) = self.leader {
             for asked in &mut self.forwarded.asked {
@@ -457,7 +439,7 @@ fn forget_read_ids(reads: &mut Reads) {
     }
 }
 
-/// Lets all reads start now and fail at `until`.
+/// Lets all reads start now and fail at `deadline`.
 fn restart_reads(reads: &mut Reads, until: u64) {
     reads.moved = Moved {
         applied: Index::ZERO,
@@ -472,7 +454,7 @@ fn restart_reads(reads: &mut Reads, until: u64) {
     }
 }
 
-/// Lets all reads of a follower start now and fail at `until`, and forgets their ids.
+/// Lets all reads of a follower start now and fail at `deadline`, and forgets their ids.
 fn restart_forwarded_reads(reads: &mut ForwardedReads, until: u64) {
     reads.waiting.fill(0);
     for asked in &mut reads.asked {

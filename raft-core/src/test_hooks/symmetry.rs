@@ -8,7 +8,6 @@ use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
 
 use super::canonical::origins;
-use crate::extensions::rollback::survey::Phase;
 use crate::invariants::Checked;
 use crate::message::{Envelope, Message};
 use crate::raft::Raft;
@@ -16,12 +15,13 @@ use crate::read::read_index::ReadOrigin;
 use crate::role::{Campaign, Role};
 use crate::types::{MemberId, NodeId};
 
-/// Pairs of a member and the member that takes its place. All other members stay.
+/// A permutation of members, as pairs of a member and its replacement. All other members are
+/// unchanged.
 #[derive(Clone, Debug)]
 pub struct Permutation(pub Vec<(MemberId, MemberId)>);
 
 impl Permutation {
-    /// The member that takes the place of `member`.
+    /// The member that replaces `member`.
     #[must_use]
     pub fn member(&self, member: MemberId) -> MemberId {
         let found = self.0.iter().find(|(old, _)| *old == member);
@@ -68,13 +68,15 @@ impl Raft {
         optional(&mut self.leader);
 
         permutation.keys(&mut self.reported_incarnations);
-        permutation.keys(&mut self.removal_reports);
+        permutation.keys(self.removal_reports.by_voter_mut());
         let reported = &mut self.reported.leader;
         *reported = reported.map(|node| permutation.node(node));
 
-        if let Phase::Asking(round) = &mut self.survey.phase {
-            let answered = round.answered.iter();
-            round.answered = answered.map(|&node| permutation.node(node)).collect();
+        if let Some(responders) = self.survey.responders_mut() {
+            *responders = responders
+                .iter()
+                .map(|&node| permutation.node(node))
+                .collect();
         }
 
         for held in &mut self.outbox.held {

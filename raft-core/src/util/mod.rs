@@ -1,4 +1,8 @@
-//! Small tools that have nothing to do with Raft.
+//! General-purpose data structures and a random number generator.
+//!
+//! - `queue.rs`: removes the first item of a queue if it meets a condition.
+//! - `rng.rs`: a seeded pseudo-random generator.
+//! - `small_map.rs`: a sorted map for a few keys.
 
 pub(crate) mod queue;
 pub(crate) mod rng;

@@ -1,4 +1,4 @@
-//! `VecDeque::pop_front_if`, which the oldest Rust that this crate supports lacks.
+//! A substitute for `VecDeque::pop_front_if`, which the minimum supported Rust version lacks.
 
 use alloc::collections::VecDeque;
 

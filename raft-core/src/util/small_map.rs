@@ -1,10 +1,10 @@
 //! A sorted map for a few keys, such as the nodes of a cluster. For these sizes, a linear search in
-//! one piece of memory is faster than a tree.
+//! contiguous memory is faster than a tree.
 
 use alloc::vec::Vec;
 use core::fmt;
 
-/// Pairs in ascending order of their keys.
+/// A map that stores its key-value pairs in a vector, sorted by key.
 #[derive(Clone, PartialEq, Eq, Hash)]
 pub(crate) struct SmallMap<K, V>(Vec<(K, V)>);
 
@@ -107,7 +107,6 @@ mod tests {
     use proptest::prelude::*;
 
     proptest! {
-        /// Compares it with the map of the standard library.
         #[test]
         fn behaves_like_a_btree_map(steps in prop::collection::vec((0u8..3, 0u8..8, any::<u8>()), 0..60)) {
             let mut small = SmallMap::default();

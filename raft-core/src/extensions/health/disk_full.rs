@@ -1,14 +1,31 @@
-//! What happens when a disk is full.
+//! Keeps elections working, and rejects commands, while a node's disk is full.
 //!
 //! The log keeps a reserve for terms, votes, no-ops, memberships and one snapshot, so elections
-//! still work. A leader with a full disk refuses proposals, and transfers leadership to a voter
+//! still work. A leader with a full disk rejects proposals, and transfers leadership to a voter
 //! with free space. A follower with a full disk rejects commands, and reports this in its
 //! responses.
 //!
 //! A no-op or a membership can only be committed together with the commands before it. So if the
 //! voters with free space are no majority, the leader accepts no more commands, but sends the
 //! existing ones to the full voters too. These commands use the reserve, so they must be small
-//! ([`COMMAND_BYTES_MAX`]). If they are larger, the cluster waits until there is space.
+//! ([`RESERVE_COMMAND_BYTES_MAX`]). If they are larger, the cluster waits until there is space.
+//!
+//! # Where it enters the protocol
+//!
+//! - `raft-core/src/raft.rs::propose` accepts commands only if this disk has space and
+//!   `majority_has_space`.
+//! - `raft-core/src/replication/leader.rs::send_next_append` sends commands to a full peer only if
+//!   `needs_full_peer`. `raft-core/src/replication/leader.rs::on_fetched_for_peer` limits their
+//!   size.
+//! - `raft-core/src/replication/follower.rs::on_append_entries` calls `reject_commands_if_full`.
+//!   That handler and `raft-core/src/replication/follower.rs::on_heartbeat` report the full disk to
+//!   the leader.
+//! - `raft-core/src/election/transitions.rs::enter_term` calls `DiskFull::forget_rejected_append`.
+//! - `raft-core/src/replication/flush.rs::flush_writes` lets a job use the reserve, and
+//!   `raft-core/src/snapshot/compaction.rs::compact_log` no longer keeps entries for a peer that
+//!   catches up after a snapshot.
+//! - `raft-core/src/election/timeout.rs::election_penalty_timeouts` lets other voters campaign
+//!   first, and `impaired_leader.rs` transfers leadership.
 
 use crate::log::entries::Entries;
 use crate::log::entry::{Entry, Payload};
@@ -20,12 +37,34 @@ use crate::replication::progress::Progress;
 use crate::role::{Leadership, Role};
 use crate::types::Index;
 
-/// The most bytes of commands that a voter with a full disk receives from the leader's memory, and
-/// again from the leader's log.
+/// The maximum size of the commands that a voter with a full disk receives from the leader's
+/// memory, and again from the leader's log.
 ///
-/// They must leave space for votes in the reserve of the voter's log. If a write did not fit, the
-/// votes after it could not be stored either, and the voter could take part in no election.
+/// These commands must leave space for votes in the reserve of the voter's log. If a write did not
+/// fit, the votes after it could not be stored either, and the voter could take part in no
+/// election.
 pub(crate) const COMMAND_BYTES_MAX: usize = 16 * 1024;
+
+/// Whether this node's disk is full, and whether the leader knows that.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+pub(crate) struct DiskFull {
+    is_full: bool,
+    /// The number of the last `AppendEntries` request in this term whose commands were rejected.
+    rejected_append: Option<u64>,
+}
+
+impl DiskFull {
+    /// Whether the disk has no space for commands.
+    #[inline]
+    pub(crate) fn is_full(&self) -> bool {
+        self.is_full
+    }
+
+    /// Forgets that the leader was told of the full disk, because a new term has another leader.
+    pub(crate) fn forget_rejected_append(&mut self) {
+        self.rejected_append = None;
+    }
+}
 
 impl Leadership {
     /// Whether a majority of the voters has free space, so that commands can be committed. Voters
@@ -37,7 +76,7 @@ impl Leadership {
         now: u64,
         silence_ticks: u32,
     ) -> bool {
-        // Fast path: usually no disk is full. Then silent voters are no reason to refuse commands,
+        // Fast path: usually no disk is full. Then silent voters are no reason to reject commands,
         // because they can store them when they return.
         if !self.peers.values().any(|peer| peer.full) {
             return true;
@@ -52,16 +91,33 @@ impl Leadership {
 }
 
 impl Raft {
-    pub(crate) fn on_storage_full(&mut self, full: bool) {
+    /// Tells the node whether the log's disk is too full for more commands.
+    ///
+    /// While the disk is full, a leader rejects proposals with
+    /// [`ProposeError::Full`](crate::ProposeError::Full), and transfers leadership to a voter with
+    /// free space. A follower rejects commands. Terms, votes, no-ops, memberships and snapshots are
+    /// still written, so the driver must reserve space for them.
+    ///
+    /// If the voters with free space are not a quorum, a follower with a full disk still receives
+    /// the commands that its leader had already accepted. These are at most 32 KiB, and their job
+    /// has [`use_reserve`](crate::PersistJob::use_reserve) set. Report a full disk while there is
+    /// still space for these commands and for later votes.
+    ///
+    /// Writes that were handed out before this call must still be completed.
+    pub fn storage_full(&mut self, full: bool) {
+        self.step(|raft| raft.on_storage_full(full));
+    }
+
+    fn on_storage_full(&mut self, full: bool) {
         // The last snapshot may have failed because the disk was full.
-        if self.full && !full {
+        if self.disk_full.is_full && !full {
             self.snapshots.retry_at_once();
         }
 
-        // A report from before the change says nothing about the new state.
-        if self.full != full {
-            self.full = full;
-            self.rejected_append = None;
+        // An earlier rejection does not tell the leader about the disk's new state.
+        if self.disk_full.is_full != full {
+            self.disk_full.is_full = full;
+            self.disk_full.rejected_append = None;
         }
     }
 
@@ -81,21 +137,23 @@ impl Raft {
             && self.log.fits(peer.match_index.next(), COMMAND_BYTES_MAX)
     }
 
-    /// On a full disk, keeps only the new entries before the first command. `id` is their append.
-    /// Returns the entries to store, and the index of the first rejected one.
+    /// On a full disk, keeps only the new entries before the first command. `id` identifies their
+    /// `AppendEntries` request. Returns the entries to store, and the index of the first rejected
+    /// one.
     pub(crate) fn reject_commands_if_full(
         &mut self,
         id: RequestId,
         new: Entries,
     ) -> (Entries, Option<Index>) {
         // A leader that knows of the full disk sends commands only if it needs this follower for a
-        // majority. It knows when it sends another append that fits this log after a rejected one.
-        // Appends that were in flight at that time do not fit, because entries before them are
-        // missing.
+        // majority. It knows when it sends another `AppendEntries` that fits this log after a
+        // rejected one. Requests that were in flight at that time do not fit, because entries
+        // before them are missing.
         let leader_knows = self
+            .disk_full
             .rejected_append
             .is_some_and(|number| id.number > number);
-        if !self.full || leader_knows {
+        if !self.disk_full.is_full || leader_knows {
             return (new, None);
         }
 
@@ -105,7 +163,7 @@ impl Raft {
             return (new, None);
         };
 
-        self.rejected_append = Some(id.number);
+        self.disk_full.rejected_append = Some(id.number);
         let first = new.get(at).map(|entry| entry.id.index);
         (new.take(at), first)
     }

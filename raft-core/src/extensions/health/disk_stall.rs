@@ -8,6 +8,16 @@
 //! | --- | --- | --- |
 //! | the log | all voters, because all write | the log of one voter is better |
 //! | the driver | perhaps only leaders, because they read for others | no voter had a similar one |
+//!
+//! # Where it enters the protocol
+//!
+//! - `raft-core/src/step.rs::on_tick` calls `remember_disk_stall`.
+//! - `raft-core/src/replication/follower.rs::on_heartbeat` reports `own_stalls` to the leader, and
+//!   `raft-core/src/election/transfer.rs::best_transfer_target_where` prefers voters without any.
+//! - `raft-core/src/replication/leader.rs::on_leader_tick` calls `step_down_if_stalled`.
+//! - If `is_driver_stalled`, `raft-core/src/election/timeout.rs::election_penalty_timeouts` lets
+//!   other voters campaign first, and `raft-core/src/election/transfer.rs::on_timeout_now` ignores
+//!   a transfer.
 
 use crate::effect::{Effect, Event};
 use crate::raft::Raft;
@@ -19,9 +29,9 @@ const LONGER_FACTOR: u64 = 2;
 /// For how many election timeouts a node reports a stall that has ended.
 const MEMORY_TIMEOUTS: u64 = 300;
 
-/// A stall that has ended counts as at most this many times the limit. Otherwise, a long one in the
-/// past would make a leader wait for as long. The same holds for a stall as a sign of a shared
-/// fault.
+/// The cap on a remembered stall, as a multiple of the stall limit. Without it, a long stall in the
+/// past would make a leader wait for as long. It also caps a stall that is taken as a sign of a
+/// shared fault.
 const REMEMBERED_LIMITS_MAX: u64 = 5;
 
 /// The longest recent disk stalls of a node, in ticks. Short stalls count as 0.
@@ -42,14 +52,15 @@ impl Stalls {
     }
 }
 
-/// Times are in ticks.
+/// The current and the recent disk stalls of this node. Times are in ticks.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub(crate) struct DiskStall {
-    /// See [`Raft::set_disk_wait`].
+    /// For how long a disk operation of the driver has blocked requests. See
+    /// [`Raft::set_disk_wait`].
     driver_wait: u64,
     recent_log: RecentStall,
     recent_driver: RecentStall,
-    /// A leader that continues reports its stall again at this time.
+    /// The tick at which a stalled leader that has not stepped down reports its stall again.
     report_at: u64,
 }
 
@@ -79,8 +90,9 @@ impl Raft {
         self.disk_wait() >= self.stall_limit()
     }
 
-    /// Whether the node could win an election, but could not serve requests afterwards. With a
-    /// stalled log, it cannot win, because its vote does not become durable.
+    /// Whether a disk operation of the driver has stalled. The node could then win an election, but
+    /// not serve requests. With a stalled log, it cannot win, because its vote does not become
+    /// durable.
     pub(crate) fn is_driver_stalled(&self) -> bool {
         self.disk_stall.driver_wait >= self.stall_limit()
     }
@@ -102,7 +114,8 @@ impl Raft {
         self.log_wait().max(self.disk_stall.driver_wait)
     }
 
-    /// A wait as a stall: 0 if it is too short to matter for the comparison.
+    /// Returns `wait` if it is long enough to count as a stall when nodes are compared, and 0
+    /// otherwise.
     fn stall_of(&self, wait: u64) -> u64 {
         if wait * LONGER_FACTOR >= self.stall_limit() {
             wait
@@ -132,7 +145,7 @@ impl Raft {
         RecentStall { ticks, forget_at }
     }
 
-    /// The longest present or recent stalls, for the leader.
+    /// This node's longest current or recent stalls, which it reports to the leader.
     pub(crate) fn stalls(&self) -> Stalls {
         let longest = |recent: RecentStall, wait| {
             u32::try_from(self.stall_of(wait).max(recent.ticks)).unwrap_or(u32::MAX)
@@ -163,7 +176,7 @@ impl Raft {
             return false;
         };
 
-        // The waits that are reasons to step down.
+        // Find out which of the two stalls justify stepping down.
         let log_wait = self.log_wait();
         let driver_wait = self.disk_stall.driver_wait;
         let log_counts = log_wait >= self.stall_limit();
@@ -173,7 +186,7 @@ impl Raft {
         // A voter that is behind cannot win, so this node would only be elected again.
         let needed = self.commit.max(term_start);
         let is_better = |peer: &Progress| {
-            // Without a log, nothing works. So even a voter whose reads hang is better then.
+            // A stalled log blocks all writes, so even a voter whose reads hang is a better leader.
             peer.match_index >= needed
                 && ((log_counts && is_much_longer(log_wait, peer.stalls.log_ticks))
                     || (driver_counts && is_much_longer(driver_wait, peer.stalls.longest())))

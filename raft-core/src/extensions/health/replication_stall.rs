@@ -6,9 +6,19 @@
 //! Time alone cannot tell such a link from a slow one, on which an entry may take minutes. But the
 //! driver can: it closes a connection that moves no bytes. So replication to a peer has *stalled*
 //! if that connection breaks repeatedly, and the peer acknowledges no new entry in between.
+//!
+//! # Where it enters the protocol
+//!
+//! - `raft-core/src/replication/leader.rs::on_leader_tick` calls
+//!   `step_down_if_unable_to_replicate`.
+//! - `raft-core/src/replication/progress.rs::record_match` forgets a peer's `ConnectionLosses` when
+//!   the peer acknowledges a new entry.
+//! - `raft-core/src/election/timeout.rs::election_penalty_timeouts` lets other voters campaign
+//!   first if `has_just_failed_to_replicate`.
+//! - While `may_fail_to_replicate`, `disk_stall.rs` adds a stall to the heartbeat responses, so
+//!   that leadership transfers prefer other targets.
 
 use crate::effect::{Effect, Event};
-use crate::membership::quorum::{self, Tally};
 use crate::raft::Raft;
 use crate::replication::progress::Progress;
 use crate::role::Role;
@@ -17,10 +27,11 @@ use crate::types::NodeId;
 /// For how many election timeouts after a step-down a node lets the others campaign first.
 const ELECTION_DELAY_TIMEOUTS: u64 = 10;
 
-/// For how many election timeouts after its first step-down a node is a bad target for a transfer.
+/// For how many election timeouts after its first step-down a node is avoided as the target of a
+/// leadership transfer.
 const UNFIT_TIMEOUTS: u64 = 300;
 
-/// The most times that the wait before a step-down, and the time as a bad target, double.
+/// How often the wait before a step-down, and the time as an avoided transfer target, can double.
 const DOUBLINGS_MAX: u32 = 5;
 
 /// When the connection for a peer's entries broke, since the peer last acknowledged a new entry.
@@ -43,7 +54,8 @@ impl Raft {
     /// not call this.
     ///
     /// If that keeps happening and no quorum receives the leader's entries, the leader steps down
-    /// with [`Event::ReplicationStalled`]. It stays if the other voters could not elect a successor.
+    /// with [`Event::ReplicationStalled`]. It stays if the other voters could not elect a
+    /// successor.
     pub fn bulk_connection_lost(&mut self, peer: NodeId) {
         let now = self.now;
         let last = self.log.last().index;
@@ -69,8 +81,9 @@ impl Raft {
     /// Steps down if replication has stalled, and the others can do without this node. Returns
     /// whether it did.
     pub(crate) fn step_down_if_unable_to_replicate(&mut self) -> bool {
-        // If this node leads again although it is unfit, all voters may share the fault. Then each
-        // step-down only interrupts the reads too. Otherwise, waiting longer would prolong the outage.
+        // If this node leads again soon after a step-down, all voters may share the fault. Then
+        // each step-down only interrupts the reads too. Otherwise, waiting longer would prolong the
+        // outage.
         let count = self.recent_step_downs();
         let doublings = if self.has_stepped_down_within(UNFIT_TIMEOUTS) {
             count.min(DOUBLINGS_MAX)
@@ -108,7 +121,8 @@ impl Raft {
         self.has_stepped_down_within(self.unfit_timeouts())
     }
 
-    /// The count outlasts the time as a bad target, so that the next failure doubles that time.
+    /// The number of recent step-downs. It is remembered for longer than the node is avoided as a
+    /// transfer target, so that the next failure doubles that time.
     fn recent_step_downs(&self) -> u32 {
         if self.has_stepped_down_within(4 * self.unfit_timeouts()) {
             self.step_downs.count
@@ -147,9 +161,5 @@ impl Raft {
             .peers
             .get(&node)
             .filter(|peer| self.now - peer.heard_at < timeout)
-    }
-
-    pub(crate) fn is_quorum(&self, counts: impl Fn(NodeId) -> bool) -> bool {
-        quorum::tally(self.membership(), |node| Some(counts(node))) == Tally::Won
     }
 }

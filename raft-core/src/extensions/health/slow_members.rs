@@ -9,7 +9,18 @@
 //! - Members are compared with each other. If all are equally slow, none counts as slow.
 //! - A member must be slow without a break for some time. Short disturbances change nothing.
 //! - Leadership stops moving if that does not help. See [`crate::extensions::health::succession`].
+//!
+//! # Where it enters the protocol
+//!
+//! - `raft-core/src/replication/follower.rs::on_heartbeat` reports this node's delays, and
+//!   `raft-core/src/replication/leader.rs::on_heartbeat_response` stores them on the leader.
+//! - `raft-core/src/raft.rs::tick` calls `count_slow_ticks`, and
+//!   `raft-core/src/replication/leader.rs::on_leader_tick` calls `find_slow_members`.
+//! - `raft-core/src/election/transfer.rs::best_transfer_target_where` and
+//!   `raft-core/src/election/transfer.rs::preferred_leaders` avoid slow members.
+//! - `impaired_leader.rs` transfers leadership if `is_slow_leader`.
 
+use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
 
 use crate::config::StateMachineKind;
@@ -19,11 +30,11 @@ use crate::raft::Raft;
 use crate::role::Role;
 use crate::types::{Index, NodeId};
 
-/// For how many election timeouts a member must be slow.
+/// For how many election timeouts a member must be slow before the leader reports it and acts.
 const CONFIRM_TIMEOUTS: u64 = 3;
 
-/// Without writes, the time of a sync is not measured again, and a rate says nothing. So both count
-/// only after this many committed entries.
+/// The number of committed entries after which an fsync latency or a commit rate counts. Without
+/// writes, the latency is not measured again, and a rate says nothing.
 pub(crate) const ENTRIES_MIN: u64 = 10;
 
 /// The fsync latency and CPU wait time of a node. See [`Raft::set_delays`].
@@ -40,6 +51,7 @@ pub struct Delays {
 /// How much a process has recently had to wait for a CPU, in long pauses or in many short ones.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
+#[cfg_attr(feature = "serde", serde(rename = "ProcessorWait"))]
 pub struct ProcessorWait {
     /// The percentage of time in which the process could not run. It grows with the load, so it
     /// cannot be compared between a leader and a follower.
@@ -63,7 +75,7 @@ impl ProcessorWait {
 pub enum Slowness {
     /// The member gets too little CPU time.
     Processor {
-        /// See [`ProcessorWait::time_percent`].
+        /// See [`CpuWait::time_percent`].
         time_percent: u8,
     },
     /// The member's disk is slow.
@@ -73,15 +85,42 @@ pub enum Slowness {
     },
 }
 
+/// The delays that the driver has last reported for this node.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+pub(crate) struct OwnDelays {
+    latest: Delays,
+}
+
+impl OwnDelays {
+    /// The argument of the last [`Raft::set_delays`].
+    #[inline]
+    pub(crate) fn latest(&self) -> Delays {
+        self.latest
+    }
+}
+
+/// The members that a leader finds much slower than a majority at present, including itself.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+pub(crate) struct SlowMembers {
+    by_node: BTreeMap<NodeId, SlowMember>,
+}
+
+impl SlowMembers {
+    /// Whether `node` is slow at present, even if not yet for long enough to report it.
+    pub(crate) fn contains(&self, node: NodeId) -> bool {
+        self.by_node.contains_key(&node)
+    }
+}
+
 /// A member that has been much slower than a majority without a break.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub(crate) struct SlowMember {
+struct SlowMember {
     why: Slowness,
-    /// How long ago the leader noticed it.
+    /// For how many ticks the member has been slow.
     ticks: u64,
-    /// The commit index at that time.
+    /// The commit index when the member became slow.
     first_commit: Index,
-    /// Whether it has lasted long enough to act on it.
+    /// Whether the member has been slow for long enough that the leader reports it and acts.
     confirmed: bool,
 }
 
@@ -102,13 +141,13 @@ impl Raft {
     /// leadership to a faster voter. If two transfers in a row do not help, the load probably makes
     /// every leader slow, so the current leader stays for 1,800 election timeouts.
     pub fn set_delays(&mut self, delays: Delays) {
-        self.delays = delays;
+        self.own_delays.latest = delays;
     }
 
     /// The slow members. Only the leader knows them.
     pub fn slow_members(&self) -> impl Iterator<Item = (NodeId, Slowness)> {
         let all = match &self.role {
-            Role::Leader(leadership) => Some(&leadership.slow),
+            Role::Leader(leadership) => Some(&leadership.slow.by_node),
             _ => None,
         };
         let confirmed = all.into_iter().flatten().filter(|(_, slow)| slow.confirmed);
@@ -125,7 +164,7 @@ impl Raft {
         let Role::Leader(leadership) = &self.role else {
             return None;
         };
-        let slow = leadership.slow.get(&self.me().node)?;
+        let slow = leadership.slow.by_node.get(&self.me().node)?;
         if !slow.confirmed {
             return None;
         }
@@ -136,12 +175,12 @@ impl Raft {
     }
 
     /// Adds to the time for which members have been slow. Unlike other timers, it includes pauses
-    /// of this process, because most of a slow leader's time may consist of them.
+    /// of this process, because a slow leader may be paused most of the time.
     pub(crate) fn count_slow_ticks(&mut self, elapsed_ticks: u32) {
         // A single pause is not enough, however long it is.
         let ticks = elapsed_ticks.min(self.config.election_timeout_ticks);
         if let Some(leadership) = self.leadership() {
-            for slow in leadership.slow.values_mut() {
+            for slow in leadership.slow.by_node.values_mut() {
                 slow.ticks += u64::from(ticks);
             }
         }
@@ -162,7 +201,7 @@ impl Raft {
             return;
         };
 
-        leadership.slow.retain(|&node, slow| {
+        leadership.slow.by_node.retain(|&node, slow| {
             if slow.confirmed && !is_slow_now(node) {
                 let event = Event::MemberNoLongerSlow { node };
                 self.outbox.push(Effect::Event(event));
@@ -171,7 +210,7 @@ impl Raft {
         });
 
         for &(node, why) in &slow_now {
-            let slow = leadership.slow.entry(node).or_insert(SlowMember {
+            let slow = leadership.slow.by_node.entry(node).or_insert(SlowMember {
                 why,
                 ticks: 0,
                 first_commit: self.commit,
@@ -193,14 +232,15 @@ impl Raft {
     fn compare_with_majority(&self, node: NodeId) -> Option<Slowness> {
         let delays = self.delays_of(node)?;
 
-        // Fast path: usually it is not even slower than a node without any delay.
+        // Fast path: usually the node is not even much slower than a node without any delay.
         let ideal = Delays {
             sync_micros: Some(0),
             processor: ProcessorWait::default(),
         };
         self.compare(delays, ideal)?;
 
-        // A predecessor that is still slow must not keep a slow successor from a third voter.
+        // A slow predecessor counts as faster here, so that it cannot block a transfer from this
+        // slow leader to a third voter.
         let excused = self.slow_predecessor().filter(|_| node == self.me().node);
         let why_slower = |other| self.compare(delays, self.delays_of(other)?);
         let is_faster = |other| Some(why_slower(other).is_some() || excused == Some(other));
@@ -214,8 +254,8 @@ impl Raft {
 
     /// Why a node with the delays `own` is much slower than one with `other`, if it is.
     pub(crate) fn compare(&self, own: Delays, other: Delays) -> Option<Slowness> {
-        // The processor comes first. A leader needs it for everything, and a process that lacks it
-        // also measures long syncs.
+        // Compare the CPU first. A leader needs it for everything, and a process that lacks CPU
+        // time also measures long fsyncs.
         if own.processor.is_much_slower_than(other.processor) {
             let time_percent = own.processor.time_percent;
             return Some(Slowness::Processor { time_percent });
@@ -236,7 +276,7 @@ impl Raft {
         (u64::from(sync_micros) >= slow_from).then_some(Slowness::Disk { sync_micros })
     }
 
-    /// The delays of a member. None if it does not answer.
+    /// The fsync latency and CPU wait of a member. `None` if it does not respond.
     fn delays_of(&self, node: NodeId) -> Option<Delays> {
         let Role::Leader(leadership) = &self.role else {
             return None;
@@ -250,7 +290,7 @@ impl Raft {
                 answers.then_some(peer.delays)
             }
             // The leader is not among its peers.
-            None => Some(self.delays),
+            None => Some(self.own_delays.latest),
         }
     }
 }

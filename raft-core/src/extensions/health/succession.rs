@@ -1,24 +1,36 @@
 //! Keeps leadership from moving in circles between slow leaders.
 //!
-//! A leader has more work than its followers. If that work makes it slow, as with a quota on
-//! processor time, each successor becomes slow too. But a successor may also become slow for a
-//! reason of its own, and then it should leave as its predecessor did.
+//! A leader has more work than its followers. If that work makes it slow, as with a quota on CPU
+//! time, each successor becomes slow too. But a successor may also become slow for a reason of its
+//! own, and then it should leave as its predecessor did.
 //!
-//! The result of a transfer tells these cases apart. It was *right* if the predecessor is also slow
-//! as a follower, or if the successor, without being slow, commits entries twice as fast. After two
-//! transfers in a row without such a proof, the leader stays for a long time.
+//! The result of a transfer tells these cases apart. A transfer has *helped* if the predecessor is
+//! also slow as a follower, or if the successor, without being slow, commits entries twice as fast.
+//! After two transfers in a row without such a proof, the leader stays for a long time.
+//!
+//! # Where it enters the protocol
+//!
+//! - `raft-core/src/election/transfer.rs::send_timeout_now` adds `slow_leader_report` to the
+//!   message, and `raft-core/src/election/transfer.rs::on_timeout_now` passes it to
+//!   `record_takeover`.
+//! - `raft-core/src/election/transfer.rs::best_transfer_target_where` and
+//!   `raft-core/src/election/transfer.rs::preferred_leaders` avoid the `slow_predecessor`.
+//! - `slow_members.rs` calls `evaluate_takeover` on each tick of a leader, and `impaired_leader.rs`
+//!   asks `must_keep_leadership`.
 
 use crate::extensions::health::slow_members::ENTRIES_MIN;
 use crate::raft::Raft;
 use crate::types::{Index, NodeId, Term};
 
-/// How many transfers in a row may lack a proof. With two, each of three voters gets a chance.
+/// How many consecutive transfers away from slow leaders are allowed without proof that they
+/// helped. With two, each of three voters gets a chance.
 const TRANSFERS_MAX: u8 = 2;
 
-/// For how many election timeouts the leader then stays: half an hour by default.
+/// For how many election timeouts a slow leader keeps leadership after transfers have not helped:
+/// half an hour by default.
 const STAY_TIMEOUTS: u64 = 1_800;
 
-/// What a slow leader tells its successor.
+/// The report that a slow leader sends to its successor in `TimeoutNow`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct SlowLeader {
@@ -28,21 +40,30 @@ pub struct SlowLeader {
     pub transfers: u8,
 }
 
-/// What a leader knows about the slow leader that it has replaced.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+/// Whether this node has succeeded a slow leader.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub(crate) struct Succession {
+    /// Set if this node has last taken over from a slow leader.
+    takeover: Option<Takeover>,
+}
+
+/// A leader's record of its takeover from a slow predecessor.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+struct Takeover {
     predecessor: NodeId,
-    /// What the predecessor has told. The count of transfers is 0 once this one was right.
+    /// The predecessor's report. Its count of transfers becomes 0 once this transfer has proved to
+    /// help.
     told: SlowLeader,
-    /// All this is forgotten after this term, and at this time.
+    /// The term of the takeover. The record expires with that term, or at `expires_at`.
     term: Term,
     until: u64,
-    /// When the present measurement of the rate began, and the commit index at that time.
+    /// The tick at which the current measurement of the commit rate began, and the commit index at
+    /// that time.
     measures_since: Option<(u64, Index)>,
 }
 
 impl Raft {
-    /// What this leader tells its successor. None unless it is slow.
+    /// The report for this leader's successor. `None` unless this leader is slow.
     pub(crate) fn slow_leader(&self) -> Option<SlowLeader> {
         Some(SlowLeader {
             commit_rate: self.slow_commit_rate()?,
@@ -50,10 +71,10 @@ impl Raft {
         })
     }
 
-    /// This node has started an election because `predecessor` asked for it.
+    /// Records that this node has started an election on a `TimeoutNow` of `predecessor`.
     pub(crate) fn note_takeover(&mut self, predecessor: NodeId, slow: Option<SlowLeader>) {
         let stay = STAY_TIMEOUTS * u64::from(self.config.election_timeout_ticks);
-        self.succession = slow.map(|told| Succession {
+        self.succession.takeover = slow.map(|told| Takeover {
             predecessor,
             told,
             term: self.term,
@@ -64,50 +85,54 @@ impl Raft {
 
     /// The node that this leader has recently replaced because it was slow.
     pub(crate) fn slow_predecessor(&self) -> Option<NodeId> {
-        self.succession().map(|succession| succession.predecessor)
+        self.current_takeover().map(|takeover| takeover.predecessor)
     }
 
-    /// Whether this leader stays even if it is slow.
+    /// Whether this leader keeps leadership even if it is slow, because recent transfers have not
+    /// helped.
     pub(crate) fn must_stay(&self) -> bool {
         self.unproven_transfers() >= TRANSFERS_MAX
     }
 
-    /// Finds out whether the transfer to this leader was right. It calls this on each tick.
+    /// Checks whether the transfer to this leader has helped. The leader calls this on each tick.
     pub(crate) fn judge_succession(&mut self, is_slow: bool) {
-        let Some(mut succession) = self.succession() else {
+        let Some(mut takeover) = self.current_takeover() else {
             return;
         };
 
-        let predecessor = succession.predecessor;
+        let predecessor = takeover.predecessor;
         if self.slow_members().any(|(node, _)| node == predecessor) {
-            succession.told.transfers = 0;
+            takeover.told.transfers = 0;
         }
 
         let timeout = u64::from(self.config.election_timeout_ticks);
-        match succession.measures_since {
-            // With a quota, the rate of a slow leader varies with the size of the requests.
-            _ if is_slow => succession.measures_since = None,
+        match takeover.measures_since {
+            // With a CPU quota, the commit rate of a slow leader varies with the size of the
+            // requests.
+            _ if is_slow => takeover.measures_since = None,
             Some((at, _)) if self.now - at < timeout => {}
             Some((_, commit)) => {
-                let goal = 2 * u64::from(succession.told.commit_rate) + ENTRIES_MIN;
+                let goal = 2 * u64::from(takeover.told.commit_rate) + ENTRIES_MIN;
                 if self.commit >= commit.plus(goal) {
-                    succession.told.transfers = 0;
+                    takeover.told.transfers = 0;
                 }
-                succession.measures_since = None;
+                takeover.measures_since = None;
             }
-            None => succession.measures_since = Some((self.now, self.commit)),
+            None => takeover.measures_since = Some((self.now, self.commit)),
         }
 
-        self.succession = Some(succession);
+        self.succession.takeover = Some(takeover);
     }
 
     fn unproven_transfers(&self) -> u8 {
-        self.succession()
-            .map_or(0, |succession| succession.told.transfers)
+        self.current_takeover()
+            .map_or(0, |takeover| takeover.told.transfers)
     }
 
-    fn succession(&self) -> Option<Succession> {
+    /// The takeover from a slow leader, unless it is from an earlier term or has expired.
+    fn current_takeover(&self) -> Option<Takeover> {
         self.succession
-            .filter(|succession| succession.term == self.term && self.now < succession.until)
+            .takeover
+            .filter(|takeover| takeover.term == self.term && self.now < takeover.until)
     }
 }

@@ -6,7 +6,22 @@
 //!
 //! The proof does not say which history has the quorum. The leader may be an old copy that counts
 //! by an outdated membership, and must not stop the healthy majority. So a follower first only
-//! refuses that leader. It stops when its own history can no longer have a quorum.
+//! rejects that leader. It stops when its own history can no longer have a quorum.
+//!
+//! # Where it enters the protocol
+//!
+//! - `raft-core/src/replication/follower.rs::check_append` and
+//!   `raft-core/src/snapshot/install.rs::check_snapshot` call `contradicts_committed`. For a
+//!   contradiction, `raft-core/src/step.rs::on_inconsistent_envelope` calls `dispute_if_forked`.
+//! - `raft-core/src/step.rs::on_envelope` calls `stop_if_superseded`, for a sole voter.
+//! - `raft-core/src/step.rs::accept_leader` calls `reject_if_disputed`, and
+//!   `raft-core/src/step.rs::on_response` passes the reports of the members to
+//!   `record_member_history`.
+//! - `raft-core/src/replication/follower.rs::on_append_entries` calls `end_dispute_if_continued`.
+//! - `raft-core/src/snapshot/send.rs::send_snapshot` calls `send_compacted_terms`, and
+//!   `raft-core/src/snapshot/install.rs::on_install_snapshot` calls `may_replace_log`.
+//! - `raft-core/src/step.rs::check_envelope` rejects all messages once `is_forked`, and
+//!   `raft-core/src/step.rs::on_tick` starts no more elections.
 //!
 //! # States
 //!
@@ -43,8 +58,8 @@
 //!
 //! 1. Nodes 1, 2 and 3 commit 4@2. Then node 1 crashes, and node 2 is disconnected.
 //! 2. Node 3 is rolled back, and forgets 4@2. Nodes 3 and 4 elect node 5, which commits 4@3.
-//! 3. Node 2 reconnects, and receives an append that shows 4@3 as committed. That is the proof.
-//!    Node 2 becomes `Disputed`, with node 5 as its only opponent.
+//! 3. Node 2 reconnects, and receives an `AppendEntries` that shows 4@3 as committed. That is the
+//!    proof. Node 2 becomes `Disputed`, with node 5 as its only opponent.
 //! 4. At the next heartbeat of node 5, node 2 asks nodes 1, 3 and 4 for their logs.
 //! 5. Node 3 reports 4@3, and becomes an opponent. Nodes 1, 2 and 4 could still be a quorum.
 //! 6. Node 4 reports 4@3 too. Nodes 1 and 2 are no quorum, so node 2 becomes `Forked`. Its log
@@ -86,12 +101,18 @@ impl fmt::Display for Fork {
 
 impl core::error::Error for Fork {}
 
-/// What this node knows about other histories.
+/// Whether this node has proof of a fork (split brain), and whether it has stopped because of it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
-pub(crate) enum History {
+pub(crate) struct ForkState {
+    phase: Phase,
+}
+
+/// The phases of fork detection. The module's header lists their transitions.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+enum Phase {
     #[default]
     Undisputed,
-    /// Another history exists, but this one may still have a quorum.
+    /// Another committed history exists, but this node's history may still have a quorum.
     Disputed {
         fork: Fork,
         /// The nodes that are known to have the other history.
@@ -99,8 +120,16 @@ pub(crate) enum History {
         /// The nodes whose logs are no newer than this one, so that they have no newer membership.
         not_ahead: BTreeSet<NodeId>,
     },
-    /// The node has stopped.
+    /// The node has stopped permanently because of the fork.
     Forked,
+}
+
+impl ForkState {
+    /// Whether this node has proof of another history, and still runs.
+    #[inline]
+    pub(crate) fn is_disputed(&self) -> bool {
+        matches!(self.phase, Phase::Disputed { .. })
+    }
 }
 
 impl Raft {
@@ -136,8 +165,9 @@ impl Raft {
             _ => return false,
         };
 
-        // A node that receives its log again passes through memberships that are long gone.
-        let has_whole_log = self.claim.is_none() && self.survey.accepts(self.log.last());
+        // A node that receives its log again passes through memberships that were replaced long
+        // ago.
+        let has_whole_log = !self.claim.is_active() && self.survey.accepts(self.log.last());
         let membership = self.membership();
         let decides_alone = has_whole_log && self.memberships.current_at().index <= self.commit;
         // If a removed node leads, then its history is the outdated one.
@@ -154,9 +184,10 @@ impl Raft {
         has_missed_election || has_missed_commit
     }
 
-    /// Whether no log can have both this entry and the entries that are committed here.
+    /// Whether `entry` contradicts this node's committed entries, so that no log can contain both.
     pub(crate) fn contradicts_committed(&self, entry: LogId) -> bool {
-        // Terms never decrease along a log. That also decides for entries that are not here.
+        // Terms never decrease along a log. That also exposes conflicts with entries that this log
+        // lacks.
         if entry.index > self.commit {
             return entry.term < self.last_committed().term;
         }
@@ -167,11 +198,11 @@ impl Raft {
         }
     }
 
-    /// A leader's envelope contradicts the committed entry at `index`. Returns whether that proves
-    /// a fork, and acts on the proof.
+    /// Handles a leader's envelope that contradicts the committed entry at `index`. If it proves a
+    /// fork, starts a dispute or stops this node, and returns true.
     pub(crate) fn dispute_if_forked(&mut self, envelope: &Envelope, index: Index) -> bool {
-        // A snapshot can tell a node of commits in a later term than its own. Then it may still hear
-        // a former leader with other entries, but that leader has never committed them.
+        // A snapshot can tell a node of commits in a later term than its own. Then it may still
+        // hear a former leader with other entries, but that leader has never committed them.
         if matches!(envelope.message, Message::AppendRequest { commit, .. } if commit < index) {
             return false;
         }
@@ -185,17 +216,18 @@ impl Raft {
             return true;
         }
 
-        // The leader repeats its appends, and must not undo what the voters have answered.
+        // The leader repeats its `AppendEntries`, which must not restart the dispute and discard
+        // the voters' reports.
         if self.refuse_if_disputed(fork.leader, fork.term) {
             return true;
         }
 
-        // This history can only go on in a later term, and must not wait for the other one's logs.
+        // This node's history can only continue in a later term, and its votes must not wait for
+        // logs of the other history.
         self.become_follower(self.limit_term_jump(fork.term), None);
-        self.survey.best = LogId::ZERO;
-        self.survey.committed = LogId::ZERO;
+        self.survey.forget_reported_logs();
 
-        self.history = History::Disputed {
+        self.fork_state.phase = Phase::Disputed {
             fork,
             opponents: BTreeSet::from_iter(is_member.then_some(fork.leader.node)),
             not_ahead: BTreeSet::new(),
@@ -204,11 +236,11 @@ impl Raft {
         true
     }
 
-    /// Whether the sender is known to lead another history. Then this node asks the members which
-    /// history they have.
+    /// Returns whether `leader` is known to lead another history in `term`. If so, reports the
+    /// contradiction, and asks the other members which history they have.
     #[inline]
     pub(crate) fn refuse_if_disputed(&mut self, leader: MemberId, term: Term) -> bool {
-        let History::Disputed { fork, .. } = &self.history else {
+        let Phase::Disputed { fork, .. } = &self.fork_state.phase else {
             return false;
         };
         if (fork.leader, fork.term) != (leader, term) {
@@ -218,22 +250,26 @@ impl Raft {
         self.report_contradiction(leader);
         let number = self.next_number();
         let id = self.request_id(number);
-        // The leader would answer with another heartbeat, which leads here again.
-        let others: Vec<_> = self.other_members().filter(|&it| it != leader).collect();
+        // Skip the leader: it would respond with another heartbeat, which would cause another
+        // survey.
+        let others: Vec<_> = self
+            .other_members()
+            .filter(|&member| member != leader)
+            .collect();
         for member in others {
             self.send(member, Message::SurveyRequest { id }, None);
         }
         true
     }
 
-    /// During a dispute, notes which history a member has according to its report.
+    /// During a dispute, records which history a member has according to its report.
     pub(crate) fn compare_history(&mut self, member: MemberId, report: LogReport) {
         let contradicts = self.contradicts_committed(report.committed);
-        let History::Disputed {
+        let Phase::Disputed {
             fork,
             opponents,
             not_ahead,
-        } = &mut self.history
+        } = &mut self.fork_state.phase
         else {
             return;
         };
@@ -249,16 +285,19 @@ impl Raft {
         self.stop_if_outvoted();
     }
 
-    /// Whether a node is known to have another history.
+    /// Whether a node is known to have the other history of a fork.
     pub(crate) fn is_opponent(&self, node: NodeId) -> bool {
-        matches!(&self.history, History::Disputed { opponents, .. } if opponents.contains(&node))
+        match &self.fork_state.phase {
+            Phase::Disputed { opponents, .. } => opponents.contains(&node),
+            Phase::Undisputed | Phase::Forked => false,
+        }
     }
 
     /// Stops this node if its history can no longer have a quorum.
     fn stop_if_outvoted(&mut self) {
-        let History::Disputed {
+        let Phase::Disputed {
             fork, not_ahead, ..
-        } = &self.history
+        } = &self.fork_state.phase
         else {
             return;
         };
@@ -270,7 +309,7 @@ impl Raft {
         // One rolled-back node must not stop a healthy majority. If this membership has no quorum
         // without that node, a member with a newer log may know a membership that has one.
         let may_be_ahead =
-            |it: MemberId| !self.is_opponent(it.node) && !not_ahead.contains(&it.node);
+            |member: MemberId| !self.is_opponent(member.node) && !not_ahead.contains(&member.node);
         let may_have_grown = has_no_quorum_without(&|node| node == fork.leader.node)
             && self.other_members().any(may_be_ahead);
 
@@ -279,31 +318,33 @@ impl Raft {
         }
     }
 
-    /// Ends a dispute if another leader has `entry`, and that implies all that is committed here.
+    /// Ends a dispute if the leader's `entry` proves that its log contains all entries that are
+    /// committed here.
     #[inline]
     pub(crate) fn end_dispute_if_continued(&mut self, entry: LogId) {
-        // The first check is the fast path of every append. It also keeps `Forked` final, without
-        // relying on `check_envelope`.
-        if matches!(self.history, History::Disputed { .. })
+        // The first check is the fast path of every `AppendEntries`. It also keeps `Forked` final,
+        // without relying on `check_envelope`.
+        if self.fork_state.is_disputed()
             && entry.index >= self.commit
             && entry.term == self.last_committed().term
         {
-            self.history = History::Undisputed;
+            self.fork_state.phase = Phase::Undisputed;
         }
     }
 
     /// Whether a snapshot may replace this log. During a dispute, it could belong to the other
     /// history. A commit in a later term ends the dispute, because it takes a quorum.
     pub(crate) fn may_replace_log(&self) -> bool {
-        match &self.history {
-            History::Undisputed => true,
-            History::Disputed { fork, .. } => self.last_committed().term > fork.term,
-            History::Forked => false,
+        match &self.fork_state.phase {
+            Phase::Undisputed => true,
+            Phase::Disputed { fork, .. } => self.last_committed().term > fork.term,
+            Phase::Forked => false,
         }
     }
 
-    /// Shows a peer the bounds of the last compacted terms, before a snapshot replaces its log. The
-    /// snapshot alone does not show whether it contradicts the peer's committed entries.
+    /// Sends a peer an empty `AppendEntries` for each bound of the last compacted terms, before a
+    /// snapshot replaces its log. The snapshot alone does not show whether it contradicts the
+    /// peer's committed entries.
     pub(crate) fn send_compacted_terms(&mut self, peer: MemberId) {
         for prev in self.log.compacted_term_bounds() {
             let number = self.next_number();
@@ -327,11 +368,11 @@ impl Raft {
 
     #[inline]
     pub(crate) fn is_forked(&self) -> bool {
-        matches!(self.history, History::Forked)
+        matches!(self.fork_state.phase, Phase::Forked)
     }
 
     fn stop_forked(&mut self, fork: Fork) {
-        self.history = History::Forked;
+        self.fork_state.phase = Phase::Forked;
         self.become_follower(self.term, None);
         self.outbox.drop_held();
         self.outbox.push(Effect::Forked(fork));

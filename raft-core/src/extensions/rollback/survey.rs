@@ -7,13 +7,28 @@
 //! - If it has helped to commit an entry, another voter has that entry.
 //! - If its acknowledgement may still commit an entry, the leader has that entry.
 //!
-//! So the node promises nothing until all other voters have answered. Then it votes as if it had
+//! So the node promises nothing until all other voters have responded. Then it votes as if it had
 //! the best of their logs, and had voted in the latest of their terms. Both waits are limited by
 //! [`Config::survey_timeout_ticks`](crate::Config::survey_timeout_ticks). The idea is that of the
 //! recovery protocol in Liskov and Cowling, *Viewstamped Replication Revisited*, §4.3.
 //!
 //! A voter that has long been dead would delay each restart by that timeout. So the driver may
 //! [report](Raft::report_silences) how long the responding voters have missed it already.
+//!
+//! # Where it enters the protocol
+//!
+//! - `raft-core/src/persistence/recover.rs::recover_from_summary` calls `begin_survey`.
+//! - `raft-core/src/step.rs::on_tick` calls `on_survey_tick`, which repeats the requests and checks
+//!   the timeouts. `raft-core/src/raft.rs::ticks_until_deadline` wakes the driver for that.
+//! - `raft-core/src/step.rs::dispatch` calls `on_survey_request`, and
+//!   `raft-core/src/step.rs::on_response` calls `on_survey_response`.
+//! - `raft-core/src/step.rs::on_envelope` and `raft-core/src/raft.rs::report_silences` record which
+//!   voters are silent.
+//! - `raft-core/src/election/voter.rs::check_up_to_date` calls `Survey::allows_vote_for`, and
+//!   `raft-core/src/election/voter.rs::check_vote` calls `Survey::may_have_voted_in`. Both can
+//!   reject a vote.
+//! - `raft-core/src/step.rs::accept_leader` follows no leader while
+//!   `Survey::is_awaiting_responses`.
 
 use alloc::boxed::Box;
 use alloc::collections::{BTreeMap, BTreeSet};
@@ -25,50 +40,54 @@ use crate::raft::Raft;
 use crate::role::Role;
 use crate::types::{LogId, MemberId, NodeId, Term};
 
-/// What the other voters have answered since the restart.
+/// The survey after a restart: its phase, and the terms and logs that the other voters have
+/// reported.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(crate) struct Survey {
-    pub(crate) phase: Phase,
-    /// This node may have voted in each term up to this one.
-    pub(crate) term: Term,
-    /// The end of the most up-to-date log. It may be lost with its node, so it counts only until
-    /// the survey is over.
-    pub(crate) best: LogId,
-    /// The newest committed entry. Every rightful leader has it, so no timeout applies.
-    pub(crate) committed: LogId,
+    phase: Phase,
+    /// The highest term in which this node may have cast a vote that it has forgotten.
+    term: Term,
+    /// The last entry of the most up-to-date reported log. That log may be lost with its node, so
+    /// it counts only until the survey is over.
+    best: LogId,
+    /// The newest entry that a voter has reported as committed. Every rightful leader has it, so no
+    /// timeout applies.
+    committed: LogId,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
-pub(crate) enum Phase {
-    /// The node does not vote, lead or follow a leader.
+enum Phase {
+    /// The node waits for the voters' responses, and does not vote, lead or follow a leader.
     Asking(Round),
-    /// The node has lacked the best log since this time.
+    /// The node has lacked the most up-to-date reported log since this tick.
     CatchingUp { since: u64 },
     #[default]
     Over,
 }
 
-/// One request to each voter.
+/// One round of the survey, in which each other voter receives a request.
 ///
-/// There are two rounds, because the answers are not simultaneous. A leader can commit an entry on
-/// voters that have answered already, and lose its own unsynced copy in a crash before it answers.
+/// There are two rounds, because the responses are not simultaneous. A leader can commit an entry
+/// on voters that have responded already, and lose its own unsynced copy in a crash before it
+/// responds.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub(crate) struct Round {
-    /// The number of its requests. Responses repeat it.
-    pub(crate) number: u64,
-    pub(crate) is_last: bool,
-    pub(crate) answered: BTreeSet<NodeId>,
-    /// When to repeat the requests.
-    pub(crate) repeat_at: u64,
-    pub(crate) silence: Silence,
+struct Round {
+    /// The request number of this round, which the responses echo.
+    number: u64,
+    is_last: bool,
+    answered: BTreeSet<NodeId>,
+    /// The tick at which the round's requests are sent again.
+    repeat_at: u64,
+    silence: Silence,
 }
 
-/// How long the voters that do not answer have been silent.
+/// How long the voters that do not respond have been silent.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
-pub(crate) struct Silence {
-    /// When this node first heard any node. Silence before that may be a network that starts late.
+struct Silence {
+    /// The tick at which this node first heard from any node. Silence before that may be a network
+    /// that starts late.
     since: Option<u64>,
-    /// The voters that this node has heard since its start.
+    /// The voters that this node has heard from since its start.
     heard: BTreeSet<MemberId>,
     /// For each responder: the voters that it has last reported as silent for the survey timeout.
     overdue: BTreeMap<NodeId, Vec<MemberId>>,
@@ -80,7 +99,8 @@ impl Survey {
         matches!(self.phase, Phase::Asking(_))
     }
 
-    /// Whether this node may help to elect a log that ends at `last`. That may be its own.
+    /// Whether the survey allows a vote for a candidate whose log ends at `last`. The candidate may
+    /// be this node.
     pub(crate) fn accepts(&self, last: LogId) -> bool {
         match self.phase {
             Phase::Asking(_) => false,
@@ -89,7 +109,18 @@ impl Survey {
         }
     }
 
-    /// When requests have to be repeated, if any are open.
+    /// Whether this node may have cast a vote in `term` that its disk has forgotten.
+    pub(crate) fn may_have_voted_in(&self, term: Term) -> bool {
+        term <= self.term
+    }
+
+    /// Forgets the logs that the voters have reported, so that they no longer restrict votes.
+    pub(crate) fn forget_reported_logs(&mut self) {
+        self.best = LogId::ZERO;
+        self.committed = LogId::ZERO;
+    }
+
+    /// The tick at which the survey's requests are repeated, if a round is in progress.
     pub(crate) fn repeat_at(&self) -> Option<u64> {
         match &self.phase {
             Phase::Asking(round) => Some(round.repeat_at),
@@ -98,9 +129,45 @@ impl Survey {
     }
 }
 
+#[cfg(feature = "test-hooks")]
+impl Survey {
+    /// Restarts the timeouts at `now`, and forgets the results that no longer decide anything.
+    pub(crate) fn canonicalize(&mut self, now: u64, current_term: Term) {
+        match &mut self.phase {
+            Phase::Asking(round) => {
+                round.repeat_at = now;
+                round.silence = Silence::default();
+            }
+            Phase::CatchingUp { since } => *since = now,
+            Phase::Over => self.best = LogId::ZERO,
+        }
+
+        // A node votes only in its current term.
+        if self.term < current_term {
+            self.term = Term::ZERO;
+        }
+    }
+
+    /// The request number of the round in progress.
+    pub(crate) fn round_number_mut(&mut self) -> Option<&mut u64> {
+        match &mut self.phase {
+            Phase::Asking(round) => Some(&mut round.number),
+            Phase::CatchingUp { .. } | Phase::Over => None,
+        }
+    }
+
+    /// The voters that have responded in the round in progress.
+    pub(crate) fn responders_mut(&mut self) -> Option<&mut BTreeSet<NodeId>> {
+        match &mut self.phase {
+            Phase::Asking(round) => Some(&mut round.answered),
+            Phase::CatchingUp { .. } | Phase::Over => None,
+        }
+    }
+}
+
 impl Raft {
-    /// The voters that have not answered the [survey](crate#rollbacks) after this node's restart.
-    /// While there are any, the node neither votes nor follows a leader.
+    /// The voters that have not responded to the [survey](crate#rollbacks) after this node's
+    /// restart. While there are any, the node neither votes nor follows a leader.
     #[must_use]
     pub fn awaited_voters(&self) -> Vec<MemberId> {
         let Phase::Asking(round) = &self.survey.phase else {
@@ -116,7 +183,8 @@ impl Raft {
             return;
         }
 
-        // An old copy repeats a boot number. Responses to the forgotten boot must not count.
+        // A rolled-back disk repeats a boot number. Random request numbers keep responses to the
+        // forgotten boot from counting.
         self.last_number = u64::from(self.rng.below(u32::MAX)) << 16;
 
         self.survey.phase = Phase::Asking(Round {
@@ -140,11 +208,12 @@ impl Raft {
 
         let number = round.number;
         let id = self.request_id(number);
-        // Voters that have answered are asked too, so that their reports are recent at a timeout.
+        // Voters that have responded are asked too, so that their reports are recent at a timeout.
         self.ask_voters(&Message::SurveyRequest { id });
     }
 
-    /// A message has arrived, so the network works, and silence counts from now on.
+    /// Records that a message from `from` has arrived. The first one shows that the network works,
+    /// and starts the survey timeout.
     #[inline]
     pub(crate) fn record_survey_contact(&mut self, from: MemberId) {
         if let Phase::Asking(round) = &mut self.survey.phase {
@@ -170,7 +239,7 @@ impl Raft {
         }
     }
 
-    /// Whether to give up on the voters that have not answered.
+    /// Whether to give up on the voters that have not responded.
     fn has_round_timed_out(&self, round: &Round) -> bool {
         let Some(since) = round.silence.since else {
             return false;
@@ -199,7 +268,8 @@ impl Raft {
 
     pub(crate) fn on_survey_request(&mut self, from: MemberId, id: RequestId) {
         let mut report = Box::<LogReport>::default();
-        // A node that has never known the sender may be an old copy, whose log must not bind it.
+        // A node that has never known the sender may be an old copy, whose log must not restrict
+        // the sender's votes.
         if self.may_know_as_member(from.node) || self.membership().removed().contains(&from.node) {
             report.last = self.log.last();
             report.committed = self.last_committed();
@@ -218,7 +288,8 @@ impl Raft {
         self.send(from, Message::SurveyResponse { id, report }, None);
     }
 
-    /// Handles the answer of a voter. This node has entered the voter's term, if that was later.
+    /// Handles a voter's response to the survey. This node has entered the voter's term, if that
+    /// was later.
     pub(crate) fn on_survey_response(&mut self, from: MemberId, id: RequestId, report: LogReport) {
         let Phase::Asking(round) = &mut self.survey.phase else {
             return;
@@ -246,7 +317,7 @@ impl Raft {
         }
     }
 
-    /// Ends the round if all voters have answered.
+    /// Ends the round if all voters have responded.
     fn continue_survey(&mut self) {
         if !self.awaited_voters().is_empty() {
             return;
@@ -282,7 +353,7 @@ impl Raft {
             Phase::CatchingUp { since } => {
                 let last = self.survey.best;
                 // A leader may need any time to send what is missing.
-                let leaderless_ticks = self.now - since.max(self.leader_heard_at);
+                let leaderless_ticks = self.now - since.max(self.election_timer.leader_heard_at);
 
                 if self.log.last() >= last {
                     self.survey.phase = Phase::Over;

@@ -1,0 +1,139 @@
+//! Changes of term (paper §5.1), and the transitions to follower and to leader (paper fig. 4).
+
+use alloc::boxed::Box;
+use alloc::collections::{BTreeMap, VecDeque};
+
+use crate::effect::{Effect, Outcome, ProposalId, ReadId};
+use crate::extensions::health::slow_members::SlowMembers;
+use crate::log::entry::{Entry, Payload};
+use crate::membership::change::OpenChange;
+use crate::raft::Raft;
+use crate::read::read_index::Reads;
+use crate::role::{Leadership, Role};
+use crate::types::{Index, LogId, MemberId, Term};
+use crate::util::small_map::SmallMap;
+
+/// How far a message can raise this node's term above the one that is on its disk.
+///
+/// Terms end at 2^62, and a node that reaches the end can never campaign again. With this limit, a
+/// faulty peer needs 2^42 messages to get it there, and each waits for a disk write. A node that
+/// was away for more terms catches up with one step for each message.
+const TERM_JUMP_MAX: u64 = 1 << 20;
+
+impl Raft {
+    /// The highest term up to `term` that this node may enter now. See [`TERM_JUMP_MAX`].
+    pub(crate) fn limit_term_jump(&self, term: Term) -> Term {
+        let (durable, _) = self.pending_writes.durable_state;
+        let limit = Term(durable.0.saturating_add(TERM_JUMP_MAX));
+        term.min(limit).max(self.term)
+    }
+
+    /// Becomes a follower in `term`, which must not be lower than the current term. `leader` is
+    /// none until the node hears from the leader of that term.
+    pub(crate) fn become_follower(&mut self, term: Term, leader: Option<MemberId>) {
+        if term > self.term {
+            self.enter_term(term);
+        }
+
+        self.election_timer.has_just_voted = false;
+        let role = core::mem::replace(&mut self.role, Role::Follower);
+        // Clients of a former leader must not wait for outcomes that never come.
+        if let Role::Leader(leadership) = role {
+            // A leader has no election timeout, so the old one may have passed long ago.
+            self.draw_election_timeout();
+            self.end_leadership(*leadership);
+        }
+
+        self.leader = leader;
+    }
+
+    /// Ends all pending proposals, reads and membership changes of a former leader. The next leader
+    /// may still commit the proposals, so their outcome is unknown.
+    fn end_leadership(&mut self, leadership: Leadership) {
+        let boot = self.identity.boot;
+        self.note_transfer_ended(&leadership);
+
+        // The next leader completes a change whose entry is on a majority, and may truncate it
+        // otherwise.
+        if let Some(OpenChange { number, .. }) = leadership.change {
+            let id = ProposalId { boot, number };
+            self.outbox.push(Effect::Outcome(id, Outcome::Unknown));
+        }
+
+        for proposal in leadership.open {
+            let id = ProposalId {
+                boot,
+                number: proposal.number,
+            };
+            self.outbox.push(Effect::Outcome(id, Outcome::Unknown));
+        }
+
+        for number in leadership.reads.into_unanswered() {
+            self.outbox
+                .push(Effect::ReadFailed(ReadId { boot, number }));
+        }
+    }
+
+    /// Enters a later term, in which this node has not voted yet.
+    pub(super) fn enter_term(&mut self, term: Term) {
+        assert!(term > self.term, "term {term} is not after {}", self.term);
+
+        self.term = term;
+        // Each term is a new election, with one vote for each node (paper §5.2).
+        self.voted_for = None;
+        self.leader = None;
+        self.leader_number = 0;
+        self.disk_full.forget_rejected_append();
+
+        // Even committed entries have to be compared with the new leader's log. Leader Completeness
+        // (paper §5.4.3) holds only while no disk forgets.
+        self.verified = Index::ZERO;
+
+        self.pending_writes.state_changed();
+        // Messages that still wait for the disk belong to the old term. Like any message, they may
+        // be lost.
+        self.outbox.drop_held();
+    }
+
+    pub(super) fn become_leader(&mut self) {
+        assert!(
+            matches!(self.role, Role::Candidate(_)),
+            "only a candidate becomes leader"
+        );
+
+        let last = self.log.last().index;
+        let me = self.me();
+        self.leader = Some(me);
+        self.election_timer.is_leader_disconnected = false;
+        // A majority has elected this node, so any reports of its removal are wrong.
+        self.removal_reports.clear();
+
+        self.role = Role::Leader(Box::new(Leadership {
+            peers: SmallMap::default(),
+            term_start: last.next(),
+            heartbeat_at: self.now + u64::from(self.config.heartbeat_ticks),
+            open: VecDeque::new(),
+            open_bytes: 0,
+            reads: Reads::new(self.now),
+            change: None,
+            catching_up: BTreeMap::new(),
+            transfer: None,
+            slow: SlowMembers::default(),
+        }));
+
+        // The leader does not know yet how far the other logs match its own (nextIndex and
+        // matchIndex, paper fig. 2).
+        self.adopt_membership();
+
+        // A leader can only commit entries of earlier terms together with one of its own term. The
+        // no-op is that entry (paper §5.4.2, §8). Sending it also announces the new leader.
+        let id = LogId {
+            index: last.next(),
+            term: self.term,
+        };
+        self.append(Entry {
+            id,
+            payload: Payload::Noop,
+        });
+    }
+}

@@ -1,0 +1,179 @@
+//! Decides when the driver takes a snapshot (paper §7, thesis §5.1), and records the result.
+
+use crate::effect::Effect;
+use crate::error::CompletionError;
+use crate::log::entry::Entry;
+use crate::persistence::pending_writes::SnapshotRecord;
+use crate::raft::Raft;
+use crate::snapshot::Snapshot;
+use crate::types::{Index, LogId};
+
+/// How often the backoff after a failed snapshot can double. The first delay is an election
+/// timeout.
+const RETRY_DOUBLINGS_MAX: u32 = 5;
+
+impl Raft {
+    /// The snapshot interval in entries and in bytes. `None` if no snapshot can begin now.
+    #[inline]
+    fn snapshot_interval(&self) -> Option<(u64, usize)> {
+        let policy = self.config.snapshots.as_ref()?;
+        let snapshots = &self.snapshots;
+        let factor = snapshots.interval_factor.max(1);
+        let may_begin = snapshots.taking.is_none()
+            && !snapshots.replaces_state()
+            && self.now >= snapshots.retry_at;
+
+        if !may_begin {
+            return None;
+        }
+
+        let entries_max = policy.entries_max.saturating_mul(factor.into());
+        let bytes_max = policy.bytes_max.saturating_mul(factor as usize);
+        Some((entries_max, bytes_max))
+    }
+
+    /// Finds the first *snapshot point* (an entry after which a snapshot is due) among the next
+    /// entries to apply, which have `bytes` in total. Returns the number of entries up to it, and
+    /// their size.
+    ///
+    /// Snapshots at the same entry are equal files, which can repair each other. So all nodes
+    /// prefer the same round indexes, wherever their last snapshots were.
+    pub(crate) fn snapshot_point(&self, entries: &[Entry], bytes: usize) -> Option<(usize, usize)> {
+        let (entries_max, bytes_max) = self.snapshot_interval()?;
+        let before = self.snapshots.bytes_since;
+        let last = entries.last()?.id.index.0;
+
+        // Fast path: most batches are far from a snapshot point.
+        if last % entries_max >= entries.len() as u64 && before + bytes < bytes_max / 2 {
+            return None;
+        }
+
+        let mut since = before;
+        let is_point = |entry: &Entry| {
+            since += entry.len_bytes();
+            let index = entry.id.index.0;
+            let count = index.saturating_sub(self.snapshots.newest.0).max(1);
+            // The size of the entries between two indexes that are as round as this one.
+            let period = (since as u64 / count).saturating_mul(1 << index.trailing_zeros());
+            index.is_multiple_of(entries_max)
+                || (since >= bytes_max / 2 && period >= bytes_max as u64 / 3 * 2)
+                || since / 2 >= bytes_max
+        };
+
+        let count = entries.iter().position(is_point)? + 1;
+        Some((count, since - before))
+    }
+
+    /// Whether the driver should take a snapshot now, without waiting for a snapshot point.
+    #[inline]
+    pub(crate) fn is_snapshot_due(&self) -> bool {
+        let Some((entries_max, bytes_max)) = self.snapshot_interval() else {
+            return false;
+        };
+
+        let snapshots = &self.snapshots;
+        let entries = self.apply.handed.0.saturating_sub(snapshots.newest.0);
+        // Snapshot points have passed while the last snapshot was being taken.
+        let due = entries / 2 >= entries_max
+            || snapshots.bytes_since / 2 >= bytes_max
+            || snapshots.is_wanted
+            || (snapshots.newest.next()..=self.apply.handed).contains(&snapshots.unwanted_to);
+
+        // A corrupt file is replaced even if nothing was applied since.
+        (due && entries > 0) || snapshots.damaged
+    }
+
+    /// Describes a snapshot of the state after the entry `index`. Returns none if that entry is not
+    /// committed, or was compacted.
+    #[must_use]
+    pub fn snapshot_at(&self, index: Index) -> Option<Snapshot> {
+        // A snapshot of uncommitted entries could not be undone.
+        if index > self.commit || index == Index::ZERO {
+            return None;
+        }
+        let term = self.log.term_at(index)?;
+
+        // Not the newest membership: its entry may still be truncated.
+        let (membership_at, membership) = self.memberships.in_force_at(index)?;
+        Some(Snapshot {
+            last: LogId { index, term },
+            membership: membership.clone(),
+            membership_at: *membership_at,
+        })
+    }
+
+    pub(crate) fn on_set_snapshot_interval_factor(&mut self, factor: u32) {
+        self.snapshots.interval_factor = factor;
+    }
+
+    /// Asks the driver for a snapshot. It must contain all entries that were handed out so far, and
+    /// none of the later ones.
+    #[inline(never)]
+    pub(crate) fn take_snapshot(&mut self) {
+        let Some(snapshot) = self.snapshot_at(self.apply.handed) else {
+            return;
+        };
+
+        // Compaction will measure from the end of this snapshot.
+        self.snapshots.sizes.store_position();
+        self.snapshots.taking = Some((snapshot.clone(), self.snapshots.bytes_since));
+        self.outbox.push(Effect::TakeSnapshot(snapshot));
+    }
+
+    /// Ends the snapshot in progress. Returns it, and the part of `bytes_since_snapshot` that it
+    /// covers.
+    fn end_taking(&mut self, last: LogId) -> Result<(Snapshot, usize), CompletionError> {
+        let taking = &mut self.snapshots.taking;
+        let ended = taking.take_if(|(snapshot, _)| snapshot.last == last);
+        ended.ok_or(CompletionError::UnknownSnapshot(last))
+    }
+
+    pub(crate) fn on_snapshot_failed(&mut self, last: LogId) -> Result<(), CompletionError> {
+        self.end_taking(last)?;
+
+        // The delay doubles, because a failed attempt can cost the disk as much as a successful
+        // one.
+        let delay = u64::from(self.config.election_timeout_ticks) << self.snapshots.failed;
+        self.snapshots.failed = (self.snapshots.failed + 1).min(RETRY_DOUBLINGS_MAX);
+        self.snapshots.retry_at = self.now + delay;
+        self.snapshots.is_wanted = true;
+        Ok(())
+    }
+
+    pub(crate) fn on_snapshot_taken(&mut self, last: LogId) -> Result<(), CompletionError> {
+        let (snapshot, bytes) = self.end_taking(last)?;
+        self.snapshots.failed = 0;
+        self.snapshots.is_wanted = false;
+
+        // A newer snapshot has arrived from the leader in the meantime. The local snapshot is
+        // obsolete.
+        if last.index < self.snapshots.newest {
+            return Ok(());
+        }
+
+        // The newest file may have been corrupt, and is replaced now.
+        self.snapshots.damaged = false;
+        // Entries that were applied while the file was written belong to the next snapshot.
+        self.snapshots.bytes_since = self.snapshots.bytes_since.saturating_sub(bytes);
+
+        // A snapshot that only replaces a corrupt file needs no new record.
+        if last.index > self.snapshots.newest {
+            self.snapshots.newest = last.index;
+            self.pending_writes.record_snapshot(SnapshotRecord {
+                snapshot,
+                replaces_log: false,
+            });
+        }
+        Ok(())
+    }
+
+    pub(crate) fn on_snapshot_damaged(&mut self, last: LogId) {
+        let newest = self.snapshots.durable.as_ref();
+        let is_newest =
+            newest.is_some_and(|newest| newest.last == last) && last.index == self.snapshots.newest;
+        // An older file is about to be deleted.
+        if is_newest {
+            self.snapshots.damaged = true;
+        }
+    }
+}
