@@ -1,10 +1,12 @@
-//! Makes the commands in advice reach the same cluster as the command that has printed them.
+//! Adds the user's connection options, such as `--endpoints`, to the commands that hints suggest. A
+//! suggested command then reaches the same cluster.
 
 use std::ffi::OsStr;
 
 use raft_kv_command_line::quoting::option;
 
-/// The global options that choose the cluster and the user, each with its name.
+/// The global options that select the cluster and the user. Each element is the name of an option,
+/// and the option with its quoted value.
 #[derive(Default)]
 pub(crate) struct ClusterOptions(Vec<(&'static str, String)>);
 
@@ -13,7 +15,7 @@ impl ClusterOptions {
         self.0.push((name, option(name, value)));
     }
 
-    /// Appends the options that these arguments do not have yet.
+    /// Appends to `arguments` each option that is not among them yet.
     pub(crate) fn append_to(&self, arguments: &str) -> String {
         let mut words = vec![arguments];
         for (name, option) in &self.0 {
@@ -24,15 +26,16 @@ impl ClusterOptions {
         words.join(" ")
     }
 
-    /// Appends only the options that choose the cluster, for a command of another user.
+    /// Appends only `--endpoints` and `--tunnel` to `command`, which another user will run with
+    /// other credentials.
     pub(crate) fn append_address_to(&self, command: &str) -> String {
         let mut options = self.0.clone();
         options.retain(|(name, _)| matches!(*name, "--endpoints" | "--tunnel"));
         ClusterOptions(options).append_to(command)
     }
 
-    /// Adds the options to each command of this program that a text has in backticks. Nodes write
-    /// such advice too, and cannot know how the user reaches them.
+    /// Adds the options to each `raft-cli` command that `advice` has in backticks. Nodes write such
+    /// advice too, and cannot know how the user reaches them.
     pub(crate) fn complete(&self, advice: &str) -> String {
         const START: &str = "`raft-cli ";
 

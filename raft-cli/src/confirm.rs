@@ -1,4 +1,4 @@
-//! Asks the user a question with the answers yes and no, also inside the shell.
+//! Asks the user for a yes/no confirmation, also inside the interactive shell.
 
 use std::io::{self, IsTerminal, Write};
 
@@ -7,7 +7,8 @@ use rustyline::error::ReadlineError;
 use crate::context::Context;
 use crate::failure::{Exit, Failure, Outcome};
 
-/// Whether a person can see a question and answer it. That is not so in a pipe or a scheduled job.
+/// Whether standard input and standard error are terminals, so that the user can confirm. False in
+/// a pipe or a scheduled job.
 pub(crate) fn can_ask() -> bool {
     io::stdin().is_terminal() && io::stderr().is_terminal()
 }
@@ -15,7 +16,7 @@ pub(crate) fn can_ask() -> bool {
 /// Asks `question`, such as "Delete 3 keys?", and fails unless the answer is yes. Restarts the time
 /// limit of `--timeout`, which is not meant for people. The caller checks [`can_ask`] first.
 pub(crate) fn confirm(context: &mut Context, question: &str) -> Outcome {
-    // The question may be about what the command has printed.
+    // Flush first, because the question may refer to the command's output.
     context.output.flush()?;
 
     let answer = match read_answer(context, &format!("{question} [y/N] ")) {
@@ -59,7 +60,7 @@ fn check_answer(answer: &str) -> Outcome {
     let message = match answer.to_lowercase().as_str() {
         "y" | "yes" => return Ok(()),
         "" | "n" | "no" => "cancelled; nothing was changed".to_owned(),
-        // It may be a command that was typed ahead.
+        // The unexpected input may be a command that was typed ahead.
         _ => format!("cancelled, because the answer was {answer:?}; nothing was changed"),
     };
     Err(Failure::new(Exit::Other, message))

@@ -1,5 +1,5 @@
-//! What every command works with: the global options, the client, the deadline, the output, and
-//! SIGINT (Ctrl-C) and SIGTERM.
+//! The state that every command uses: the global options, the client, the deadline, the output, and
+//! the handling of SIGINT (Ctrl-C) and SIGTERM.
 
 use std::ffi::{OsStr, OsString};
 use std::fs::{self, File};
@@ -25,15 +25,15 @@ use crate::shell::LineEditor;
 use crate::system::{self, StopSignals};
 use crate::values::{duration, prefix_option};
 
-/// The nodes of `cargo xtask cluster`.
+/// The default of `--endpoints`: the nodes that `cargo xtask cluster` starts.
 const DEFAULT_ENDPOINTS: &str = "127.0.0.1:7101,127.0.0.1:7102,127.0.0.1:7103";
 /// How long to wait for the status of a member that seems to be down. With TLS it needs four round
 /// trips, and the default settings of a node allow 300 ms for each.
 const STATUS_TIMEOUT: Duration = Duration::from_millis(1500);
-/// How long an attempt to connect may take. This is less than [`STATUS_TIMEOUT`], so that `status`
-/// can say why a member does not answer.
+/// The timeout of a connection attempt. It is less than [`STATUS_TIMEOUT`], so that `status` can
+/// say why a member does not respond.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(1250);
-/// How long to wait before asking the cluster again.
+/// How long to wait before polling the cluster again.
 pub(crate) const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 /// How long a finished command may take to close its session.
 pub(crate) const CLOSE_TIMEOUT: Duration = Duration::from_millis(250);
@@ -101,7 +101,7 @@ pub(crate) struct Global {
 }
 
 impl Global {
-    /// Converts the URLs that `etcdctl` takes to addresses.
+    /// Converts the endpoints from URLs, as `etcdctl` takes them, to `HOST:PORT` addresses.
     pub(crate) fn remove_schemes(&mut self) -> Outcome {
         for endpoint in &mut self.endpoints {
             let address = match endpoint.split_once("://") {
@@ -117,7 +117,8 @@ impl Global {
         Ok(())
     }
 
-    /// Includes those from variables, because a variable may have been set for only one command.
+    /// Returns the connection options for suggested commands. Includes options from environment
+    /// variables, because a variable may have been set for only one command.
     fn cluster_options(&self) -> ClusterOptions {
         let mut options = ClusterOptions::default();
         let endpoints = self.endpoints.join(",");
@@ -137,22 +138,24 @@ impl Global {
     }
 }
 
-/// Parses one item of a list. Spaces after the commas are ignored.
+/// Parses one item of a comma-separated list, without the spaces around the item.
 #[expect(clippy::unnecessary_wraps, reason = "clap requires a result")]
 fn trimmed(text: &str) -> Result<String, std::convert::Infallible> {
     Ok(text.trim().to_owned())
 }
 
+/// The state that a command runs with. All commands of an interactive shell share one context.
 pub(crate) struct Context {
     client: Client,
     pub(crate) global: Global,
-    /// When the current command gives up.
+    /// The time at which the current command times out.
     pub(crate) deadline: Instant,
     pub(crate) output: Output,
-    /// Whether the shell reads its commands from standard input. Then no command can read it.
+    /// Whether commands run in `raft-cli shell`. The shell owns standard input, so no command can
+    /// read values from there.
     pub(crate) is_shell: bool,
-    /// The editor of the shell's prompt, while a command runs. It holds the input that was typed
-    /// ahead, so questions must read through it.
+    /// The shell's line editor, lent to the running command. The editor holds the input that was
+    /// typed ahead, so confirmation prompts must read through it.
     pub(crate) editor: Option<LineEditor>,
     pub(crate) interrupt: Interrupt,
 }
@@ -165,7 +168,7 @@ pub(crate) fn connect(global: &Global) -> Result<Client, Failure> {
     )?)
 }
 
-/// The options of a client, as the global ones say.
+/// Builds the options of the client from the global command-line options.
 pub(crate) fn options(global: &Global) -> Result<Options, Failure> {
     let token = global.token_file.as_ref().map(|path| read_token(path));
     // With a token, `ca.crt` is enough.
@@ -188,7 +191,8 @@ pub(crate) fn options(global: &Global) -> Result<Options, Failure> {
     Ok(options)
 }
 
-/// The factor for the two time limits above. A user whose cluster is far away raises `--timeout`.
+/// Returns the factor for [`STATUS_TIMEOUT`] and [`CONNECT_TIMEOUT`]. It grows with `--timeout`,
+/// which users raise for a cluster with a long round-trip time.
 fn distance(global: &Global) -> u32 {
     match global.timeout.as_secs() {
         ..10 => 1,
@@ -197,7 +201,7 @@ fn distance(global: &Global) -> u32 {
     }
 }
 
-/// Reads a token. Its text must not appear in an error.
+/// Reads an authentication token from a file. The token must never appear in an error.
 fn read_token(path: &Path) -> Result<Token, Failure> {
     let unreadable = |error: io::Error| {
         Failure::usage(format!(
@@ -207,7 +211,7 @@ fn read_token(path: &Path) -> Result<Token, Failure> {
     };
 
     let found = fs::metadata(path).map_err(unreadable)?;
-    // The group may read it, because Kubernetes needs that for its secrets.
+    // The file's group may read the token, because Kubernetes needs that for its secrets.
     if system::is_open_to_all(&found) {
         let message = format!("all users of this machine can read {}", path.display());
         return Err(Failure::usage(message).hint("run `chmod 600` on it"));
@@ -234,23 +238,25 @@ impl Context {
         }
     }
 
-    /// Replaces the client by one that accepts whichever cluster answers first.
+    /// Replaces the client with a new one, which accepts whichever cluster responds first.
     pub(crate) fn reconnect(&mut self) -> Outcome {
         self.client = connect(&self.global)?;
         Ok(())
     }
 
-    /// A client whose requests end by the command's deadline.
+    /// Returns a client whose requests time out at the command's deadline.
     pub(crate) fn client(&self) -> Client {
         self.client.until(self.deadline)
     }
 
-    /// A client for commands without a deadline. Each of its requests may take `--timeout`.
+    /// Returns a client for long-running commands, which have no overall deadline. Each request may
+    /// take `--timeout`.
     pub(crate) fn patient_client(&self) -> Client {
         self.client.timeout(self.global.timeout)
     }
 
-    /// A client for cleaning up after a command. It has some time even after the deadline.
+    /// Returns a client for cleaning up after a command. The client gets a grace period even if the
+    /// deadline has passed.
     pub(crate) fn cleanup_client(&self) -> Client {
         let soon = Instant::now() + CLOSE_TIMEOUT.min(self.global.timeout);
         self.client.until(self.deadline.max(soon))
@@ -280,7 +286,8 @@ impl Context {
         ];
         for (name, path) in files {
             if let Some(path) = path {
-                // The other process may change its directory.
+                // Make the path absolute, because the other process may change its working
+                // directory.
                 let path = std::path::absolute(path).unwrap_or_else(|_| path.clone());
                 variables.push((name, path.into()));
             }
@@ -288,7 +295,8 @@ impl Context {
         variables
     }
 
-    /// A command for the user to paste: `history`, `revert` or `watch`.
+    /// Formats the command `name` on `keys`, for the user to paste. `name` is `history`, `revert`
+    /// or `watch`.
     pub(crate) fn command_line(&self, name: &str, keys: &KeyRange, options: &str) -> String {
         let options = self.output.cluster_options.append_to(options);
         let start = keys.start();
@@ -330,7 +338,8 @@ impl Context {
         }
     }
 
-    /// Reads the value to store: as [`read_value`](Self::read_value), unless it `is_literal`.
+    /// Reads the value to store like [`read_value`](Self::read_value). With `is_literal`, the
+    /// argument itself is always the value.
     pub(crate) fn new_value(
         &mut self,
         argument: OsString,
@@ -356,12 +365,13 @@ impl Context {
         self.check_input(Path::new(path))?;
 
         let name = path.display().to_string();
-        let file = File::open(path);
-        let file = file.map_err(|error| Failure::usage(format!("cannot open {name}: {error}")))?;
+        let file = File::open(path)
+            .map_err(|error| Failure::usage(format!("cannot open {name}: {error}")))?;
         read_all(file, &name)
     }
 
-    /// Fails if reading this file would swallow the next commands of the shell.
+    /// Fails if `path` is the standard input of the shell. Reading it would swallow the next
+    /// commands.
     pub(crate) fn check_input(&self, path: &Path) -> Outcome {
         if self.is_shell && (path == Path::new("-") || system::is_stdin(path)) {
             let message = "the shell reads its commands from standard input; give a FILE";
@@ -370,7 +380,7 @@ impl Context {
         Ok(())
     }
 
-    /// Reads standard input. In the shell, the error says what to do `instead`.
+    /// Reads standard input to its end. Fails in the shell, with `alternative` as the advice.
     fn read_input(&mut self, instead: &str) -> Result<Bytes, Failure> {
         if self.is_shell {
             let message = "the shell reads its commands from standard input";
@@ -381,7 +391,7 @@ impl Context {
             note("reading standard input; Ctrl-D ends it");
         }
         let value = read_all(io::stdin().lock(), "standard input");
-        // The time limit is for the cluster, not for the program that writes the value.
+        // `--timeout` applies to the cluster, not to the process that writes the value.
         self.restart_deadline();
         value
     }
@@ -390,7 +400,7 @@ impl Context {
 fn read_all(source: impl Read, name: &str) -> Result<Bytes, Failure> {
     let mut value = Vec::new();
     source
-        // One more byte shows that there is more than allowed.
+        // Read one extra byte, to detect input that exceeds the limit.
         .take(VALUE_BYTES_MAX + 1)
         .read_to_end(&mut value)
         .map_err(|error| Failure::new(Exit::Other, format!("cannot read {name}: {error}")))?;
@@ -409,15 +419,16 @@ pub(crate) fn status_of_signal(signal: i32) -> u8 {
     u8::try_from(128 + signal).unwrap_or(u8::MAX)
 }
 
-/// Decides what a signal does.
+/// Handles SIGINT and SIGTERM: passes a signal to the command that waits for one, or else exits the
+/// process.
 #[derive(Clone, Default)]
 pub(crate) struct Interrupt {
-    /// The command that catches the next signal.
+    /// Wakes the command that catches the next signal. `None` if a signal exits the process.
     catcher: Arc<Mutex<Option<Arc<Notify>>>>,
 }
 
 impl Interrupt {
-    /// Starts to handle the signals. Until then, the kernel ends the process.
+    /// Installs the handlers for SIGINT and SIGTERM. Until then, these signals kill the process.
     ///
     /// # Panics
     /// Outside of a tokio runtime.
@@ -450,7 +461,8 @@ impl Interrupt {
         }
     }
 
-    /// Runs writes until a signal comes, so that the caller can say how far they have come.
+    /// Runs `writes` until they finish or a signal arrives, so that the caller can report their
+    /// progress.
     pub(crate) async fn or_stop(&self, writes: impl Future<Output = Outcome>) -> Outcome {
         let caught = self.catch();
         tokio::select! {
@@ -470,14 +482,14 @@ impl Interrupt {
     }
 }
 
-/// Catches one signal.
+/// A guard that catches the next SIGINT or SIGTERM, until it is dropped.
 pub(crate) struct Caught {
     interrupt: Interrupt,
     notify: Arc<Notify>,
 }
 
 impl Caught {
-    /// Waits for the signal.
+    /// Waits until SIGINT or SIGTERM arrives.
     pub(crate) async fn signal(&self) {
         self.notify.notified().await;
     }

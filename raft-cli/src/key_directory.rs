@@ -47,7 +47,8 @@ pub(crate) fn read(
     Ok(())
 }
 
-/// Fails if the directory is Git's own, or if a commit could have redirected its path.
+/// Fails if the directory holds Git's internal files, or if its path has a symbolic link that a
+/// commit could have redirected.
 fn check_location(directory: &Path) -> Outcome {
     let real = directory.canonicalize().map_err(unreadable(directory))?;
     let is_bare_repository = ["HEAD", "objects", "refs"]
@@ -58,7 +59,7 @@ fn check_location(directory: &Path) -> Outcome {
         return Err(Failure::usage(message).hint("name a directory of the checkout"));
     }
 
-    // With a final slash, the system would follow the link before it is checked.
+    // Remove a trailing slash, with which the OS would follow a link before it is checked.
     let absolute = std::path::absolute(directory).map_err(unreadable(directory))?;
     let absolute: PathBuf = absolute.components().collect();
     let is_in_checkout = |path: &Path| {
@@ -75,7 +76,7 @@ fn check_location(directory: &Path) -> Outcome {
     Ok(())
 }
 
-/// Adds the files in and below a directory, by their keys.
+/// Adds the path of each file in and below `directory` to `files`, under the file's key.
 fn find_files(directory: &Path, prefix: &[u8], files: &mut BTreeMap<Vec<u8>, PathBuf>) -> Outcome {
     for entry in fs::read_dir(directory).map_err(unreadable(directory))? {
         let entry = entry.map_err(unreadable(directory))?;
@@ -101,7 +102,7 @@ fn find_files(directory: &Path, prefix: &[u8], files: &mut BTreeMap<Vec<u8>, Pat
 fn read_value(path: &Path) -> Result<Vec<u8>, Failure> {
     let file = File::open(path).map_err(unreadable(path))?;
     let mut value = Vec::new();
-    // One more byte shows that there is more than allowed.
+    // Read one extra byte, to detect a file that exceeds the limit.
     file.take(VALUE_BYTES_MAX as u64 + 1)
         .read_to_end(&mut value)
         .map_err(unreadable(path))?;

@@ -1,4 +1,4 @@
-//! Files of keys and values: what `export` writes, and what `import` and `diff` read.
+//! The export file format, which `export` writes, and `import` and `diff` read.
 //!
 //! # Format, version 1
 //!
@@ -18,7 +18,7 @@
 //!
 //! There is no checksum, so that people can edit values.
 //!
-//! # What else the reader accepts
+//! # Other input that the reader accepts
 //!
 //! The reader takes any sequence of JSON objects, with any white space, and ignores unknown fields.
 //! So it also reads several exports in a row, records without header and trailer, and the JSON of
@@ -26,8 +26,8 @@
 //! then a list `previous` is that of `delete --prev`. Records may come in any order. A byte
 //! order mark at the start is skipped.
 //!
-//! Input without any object is an error, because a command that fails early leaves just that. The
-//! reader keeps one record in memory, also within `kvs`.
+//! Input without any object is an error, because a command that fails early leaves empty output.
+//! The reader keeps one record in memory, also within `kvs`.
 
 use std::cell::Cell;
 use std::fmt;
@@ -47,11 +47,11 @@ use crate::values::{format_lease_id, parse_lease_id};
 const FORMAT: &str = "raft-kv-export";
 const VERSION: u64 = 1;
 
-/// Limit on the JSON of one record. A byte takes up to six, as in `\u0000`. The rest is for other
-/// fields, and for what the reader has buffered.
+/// The maximum size of one record in JSON. An escaped byte takes up to six bytes, as in `\u0000`.
+/// The extra MiB is for other fields and the reader's buffer.
 const RECORD_BYTES_MAX: usize = 6 * (KEY_BYTES_MAX + VALUE_BYTES_MAX) + (1 << 20);
 
-/// A key in a file. Its key and value are within the limits of the store.
+/// One key-value pair of an export file. The key and the value are within the limits of the store.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Record {
     pub(crate) key: Bytes,
@@ -60,7 +60,7 @@ pub(crate) struct Record {
     pub(crate) lease: LeaseId,
 }
 
-/// What an input says about the keys that it covers.
+/// The key ranges that an input file claims to contain completely.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct Coverage {
     /// The prefix of each export in the input.
@@ -69,7 +69,7 @@ pub(crate) struct Coverage {
     pub(crate) has_list: bool,
 }
 
-/// The first line of an export, with its newline.
+/// Formats the header line of an export, with its newline.
 pub(crate) fn header_line(revision: Revision, prefix: &[u8]) -> String {
     let prefix = bytes_json(prefix);
     line(format!(
@@ -77,7 +77,7 @@ pub(crate) fn header_line(revision: Revision, prefix: &[u8]) -> String {
     ))
 }
 
-/// The line of a key, with its newline.
+/// Formats the export line of one key, with its newline.
 pub(crate) fn record_line(kv: &KeyValue) -> String {
     let key = bytes_json(&kv.key);
     let value = bytes_json(&kv.value);
@@ -91,7 +91,7 @@ pub(crate) fn record_line(kv: &KeyValue) -> String {
     ))
 }
 
-/// The last line of an export of `count` keys, with its newline.
+/// Formats the trailer line of an export of `count` keys, with its newline.
 pub(crate) fn trailer_line(count: u64) -> String {
     line(format!(r#"{{"end":true,"count":{count}}}"#))
 }
@@ -100,7 +100,8 @@ fn line(json: String) -> String {
     escape_json(json) + "\n"
 }
 
-/// Parses `source` to its end. Errors call it `name`.
+/// Parses `source` to its end, and passes each record to `accept`. Error messages call the source
+/// `name`.
 pub(crate) fn parse(
     source: impl Read,
     name: &str,
@@ -127,7 +128,7 @@ pub(crate) fn parse(
         let parsed = match json.end() {
             Ok(()) => break,
             Err(error) if error.is_io() => Err(error),
-            // There is more than white space.
+            // `end` fails if more than white space is left, so parse the next object.
             Err(_) => Object(&mut reader).deserialize(&mut json),
         };
         if let Err(error) = parsed {
@@ -146,10 +147,11 @@ pub(crate) fn parse(
     Ok(reader.coverage)
 }
 
-/// Skips the mark with which some editors start UTF-8. Fails if the input is no such text at all.
+/// Skips a UTF-8 byte order mark. Fails if the input is gzip or UTF-16.
 fn check_encoding(source: &mut impl BufRead, name: &str) -> Outcome {
-    let start = source.fill_buf();
-    let start = start.map_err(|error| unreadable(name, &serde_json::Error::io(error)))?;
+    let start = source
+        .fill_buf()
+        .map_err(|error| unreadable(name, &serde_json::Error::io(error)))?;
 
     match start {
         [0xef, 0xbb, 0xbf, ..] => {
@@ -166,7 +168,8 @@ fn check_encoding(source: &mut impl BufRead, name: &str) -> Outcome {
     }
 }
 
-/// The failure for input that has a key twice. The reader itself does not remember keys.
+/// Creates the failure for input that has `key` twice. The caller detects duplicates, because the
+/// reader does not remember keys.
 pub(crate) fn repeated(key: &[u8]) -> Failure {
     let message = format!("the input has key {} more than once", DisplayKey(key));
     Failure::usage(message).hint("keep only the line with the value that you want")
@@ -192,7 +195,8 @@ fn truncated(name: &str, reason: &str) -> Failure {
         .hint("export or copy it again, and check that this succeeds")
 }
 
-/// A source that fails once its allowance is used up. The parser has no limit of its own.
+/// A reader that fails when a record exceeds its size limit. The JSON parser has no limit of its
+/// own.
 struct Limited<'a, R> {
     source: R,
     allowance: &'a Cell<usize>,
@@ -211,7 +215,7 @@ impl<R: Read> Read for Limited<'_, R> {
     }
 }
 
-/// The fields of any kind of object.
+/// The fields of one JSON object of the input: a header, a record, a trailer, a list or an error.
 #[derive(Default)]
 struct Fields {
     format: Option<String>,
@@ -227,15 +231,15 @@ struct Fields {
     is_error: bool,
 }
 
-/// Checks the sequence of objects, and passes on the records.
+/// Checks the order of headers, records and trailers, and passes each record to `accept`.
 struct Reader<'a> {
     accept: &'a mut dyn FnMut(Record) -> Outcome,
     /// How many more bytes the current object may have.
     allowance: &'a Cell<usize>,
-    /// The number of records since the header, until the trailer comes.
+    /// The number of records since the header. `None` outside of an export.
     export_count: Option<u64>,
     coverage: Coverage,
-    /// Why `accept` has failed. The parser's error can only carry a text.
+    /// The failure that `accept` has returned. The parser's error can only carry a message.
     failure: Option<Failure>,
 }
 
@@ -244,7 +248,7 @@ impl Reader<'_> {
         self.allowance.set(RECORD_BYTES_MAX);
 
         if let Some(JsonBytes(key)) = fields.key {
-            self.record(record(key, fields.value, fields.lease)?)
+            self.record(build_record(key, fields.value, fields.lease)?)
         } else if let Some(format) = fields.format {
             let prefix = fields.prefix.map(|JsonBytes(prefix)| prefix);
             self.coverage.prefixes.push(prefix.unwrap_or_default());
@@ -305,8 +309,12 @@ impl Reader<'_> {
     }
 }
 
-/// Checks the fields of a record.
-fn record(key: Bytes, value: Option<JsonBytes>, lease: Option<String>) -> Result<Record, String> {
+/// Validates the fields of a JSON object, and builds a record from them.
+fn build_record(
+    key: Bytes,
+    value: Option<JsonBytes>,
+    lease: Option<String>,
+) -> Result<Record, String> {
     validate_key(&key).map_err(|error| error.to_string())?;
     let name = DisplayKey(&key);
 
@@ -324,7 +332,7 @@ fn record(key: Bytes, value: Option<JsonBytes>, lease: Option<String>) -> Result
     Ok(Record { key, value, lease })
 }
 
-/// Parses an object, and passes it to the reader.
+/// A serde visitor that parses one JSON object, and passes its fields to the [`RecordReader`].
 struct Object<'a, 'b>(&'a mut Reader<'b>);
 
 impl<'de> DeserializeSeed<'de> for Object<'_, '_> {
@@ -361,7 +369,7 @@ impl<'de> Visitor<'de> for Object<'_, '_> {
                 "lease" => fields.lease = map.next_value()?,
                 "count" => fields.count = map.next_value()?,
                 "end" => fields.is_trailer = map.next_value()?,
-                // Its keys and values look like text, but are base64.
+                // In etcd's JSON, keys and values look like text, but are base64.
                 "header" => {
                     let message = "this is the JSON of etcd; use `raft-kv from-etcd` instead";
                     return Err(de::Error::custom(message));
@@ -386,7 +394,8 @@ impl<'de> Visitor<'de> for Object<'_, '_> {
     }
 }
 
-/// Parses the list `kvs`, and passes each of its objects to the reader.
+/// A serde visitor that parses the list `kvs` or `previous`, and passes each element to the
+/// [`RecordReader`].
 struct List<'a, 'b>(&'a mut Reader<'b>);
 
 impl<'de> DeserializeSeed<'de> for List<'_, '_> {
@@ -448,7 +457,8 @@ impl<'de> Visitor<'de> for JsonBytesVisitor {
 mod tests {
     use super::*;
 
-    /// Files like this exist on users' disks. A change needs a new version.
+    /// An export in version 1 of the format. Users have such files, so a change needs a new
+    /// version.
     const GOLDEN: &str = r#"{"format":"raft-kv-export","version":1,"revision":17,"prefix":"app/"}
 {"key":"app/lock/1f","value":"","lease":"1f"}
 {"key":"app/text","value":"ü \"a\"\n\u001b"}

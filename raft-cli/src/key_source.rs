@@ -1,4 +1,4 @@
-//! Opens the keys that `import` and `diff` read: a file, standard input, or a directory.
+//! Opens the input of `import` and `diff`: a file, standard input, or a directory.
 
 use std::fs::File;
 use std::io::{self, IsTerminal};
@@ -25,7 +25,7 @@ pub(crate) fn read(
             let failure = Failure::usage("there are no keys to read");
             return Err(failure.hint("name a file that `export` wrote, or use a pipe"));
         }
-        // No bar, because an `export` at the other end of the pipe shows its own.
+        // Show no progress bar, because an `export` at the other end of the pipe shows its own.
         return parse(io::stdin().lock(), "standard input", accept);
     }
 

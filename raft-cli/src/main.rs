@@ -7,17 +7,17 @@
 //! - `command_line` is the parser, with the layout of the help and hints for common mistakes.
 //! - `commands` has one file for each command.
 //! - `confirm` asks the user a question at a terminal.
-//! - `key_source` opens what `import` and `diff` read.
-//! - `key_file` is the format that `export` writes, and `key_directory` has a file for each key.
-//! - `context` is what all commands share: the client, the deadline, the output and Ctrl-C.
-//! - `many_keys` divides long reads and large transactions.
+//! - `import_source` opens the input of `import` and `diff`.
+//! - `export_format` reads and writes export files; `import_directory` reads one file per key.
+//! - `context` is the state that all commands share: client, deadline, output and Ctrl-C.
+//! - `batching` splits long reads into pages, and large transactions into nested ones.
 //! - `spool` keeps a list that may not fit into memory.
-//! - `values` parses arguments that several commands have.
+//! - `arg_parsers` parses arguments that several commands have.
 //! - `failure` has the exit statuses and error messages.
-//! - `review` shows a person how a value has changed.
+//! - `value_diff` prints the difference between two values.
 //! - `output` is standard output, as text or as JSON.
-//! - `cluster_options` completes the commands in advice.
-//! - `system` is what depends on the operating system.
+//! - `cluster_options` adds the connection options to the commands that hints suggest.
+//! - `system` has the code that depends on the operating system.
 //! - `progress` draws progress bars.
 
 mod cluster_options;
@@ -60,7 +60,7 @@ fn main() -> ExitCode {
 }
 
 fn run_program() -> ExitCode {
-    // `raft-cli lock` starts this program again for its helper processes.
+    // `raft-cli lock` runs this binary again for its helper processes.
     if let Some(code) = lock::run_helper(std::env::args_os()) {
         return code;
     }
@@ -89,7 +89,7 @@ fn execute(
 ) -> u8 {
     let mut output = Output::new(global.output);
 
-    // These commands need no cluster, so nothing is started for them.
+    // Commands that need no cluster run without a tokio runtime or a client.
     let command = match command {
         Command::Completions { shell } => {
             let script = documentation::completions(Cli::command(), shell);
@@ -153,7 +153,7 @@ fn execute(
 fn client_for(command: &Command, global: &mut Global) -> Result<Client, Failure> {
     global.remove_schemes()?;
 
-    // This command sends no request, so a wrong certificate or token must not stop it.
+    // `snapshot verify` sends no request, so a wrong certificate or token must not stop it.
     if let Command::Shared(ShellCommand::Snapshot(SnapshotCommand::Verify { .. })) = command {
         return Ok(Client::connect(&global.endpoints, Options::default())?);
     }
@@ -173,7 +173,7 @@ fn run(runtime: &Runtime, context: &mut Context, command: Command) -> Result<u8,
             Ok(0)
         }
         Command::Shell => shell::run(runtime, context),
-        // They need no client.
+        // `execute` has already run the commands that need no client.
         Command::Certs(_) | Command::Completions { .. } => Ok(0),
         #[cfg(feature = "man")]
         Command::Manual { .. } => Ok(0),
@@ -186,9 +186,9 @@ fn handles_interrupts(command: &Command) -> bool {
         Command::Shell | Command::Shared(ShellCommand::Bench(_) | ShellCommand::Snapshot(_)) => {
             true
         }
-        // They say how far they have come.
+        // `import` and `revert` report their progress when they are interrupted.
         Command::Shared(ShellCommand::Import(_) | ShellCommand::Revert(_)) => true,
-        // These commands have handlers of their own.
+        // `lock` and `elect` install their own signal handlers.
         Command::Lock(args) if !args.release => false,
         Command::Shared(ShellCommand::Elect(args)) if !args.observe => false,
         // The kernel does not end process 1 of a container by a signal that has no handler.
@@ -204,11 +204,12 @@ fn report_usage(error: &clap::Error) -> ExitCode {
         return ExitCode::SUCCESS;
     }
 
-    // The command line could not be parsed, so look for the option in its words.
+    // The command line could not be parsed, so search its words for `-o json`.
     if wants_json(std::env::args_os().skip(1)) {
         let mut output = Output::new(Format::Json);
-        let printed = output.json(&usage_failure(error).json());
-        let printed = printed.and_then(|()| output.flush());
+        let printed = output
+            .json(&usage_failure(error).json())
+            .and_then(|()| output.flush());
         if printed.is_err_and(|error| error.kind() != io::ErrorKind::BrokenPipe) {
             return ExitCode::from(Exit::Other as u8);
         }
@@ -238,7 +239,7 @@ fn wants_json(arguments: impl Iterator<Item = OsString>) -> bool {
     false
 }
 
-/// Reports a failure. Returns the exit status of the process.
+/// Prints the failure, if `result` is one. Returns the exit status of the process.
 fn finish(result: Result<u8, Failure>, output: &mut Output) -> u8 {
     let failure = match result {
         Ok(status) => return status,
@@ -250,7 +251,7 @@ fn finish(result: Result<u8, Failure>, output: &mut Output) -> u8 {
 
     match failure.print(output) {
         Ok(()) => failure.exit as u8,
-        // The reader has gone, so only the exit status can still tell the result.
+        // Standard output is closed, so only the exit status can still report the failure.
         Err(error) if error.kind() == io::ErrorKind::BrokenPipe => failure.exit as u8,
         Err(error) => {
             // Do not print the same message twice.

@@ -5,9 +5,9 @@ use raft_kv_client::{Listed, Range};
 
 use crate::failure::Failure;
 
-/// The keys of a range that are not read yet. All pages are from one revision.
+/// Reads a key range page by page. All pages are from one revision.
 pub(crate) struct Pages {
-    /// None after the last page.
+    /// The part of the range that is not read yet. `None` after the last page.
     rest: Option<Range>,
 }
 
@@ -16,7 +16,7 @@ impl Pages {
         Pages { rest: Some(range) }
     }
 
-    /// Reads the next keys. Returns None after the last page.
+    /// Reads the next page of keys. Returns `None` after the last page.
     pub(crate) async fn next(&mut self) -> Result<Option<Listed>, Failure> {
         let Some(range) = self.rest.take() else {
             return Ok(None);
@@ -28,7 +28,7 @@ impl Pages {
     }
 }
 
-/// Groups steps into nested transactions, because a branch has only a few steps.
+/// Groups `steps` into nested transactions, because a branch may have at most [`STEPS_MAX`] steps.
 pub(crate) fn grouped(steps: &[Step]) -> impl Iterator<Item = Step> {
     steps.chunks(STEPS_MAX).map(|group| {
         Step::Transaction(Transaction {

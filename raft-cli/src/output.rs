@@ -19,11 +19,11 @@ use crate::cluster_options::ClusterOptions;
 use crate::system;
 use crate::values::format_lease_id;
 
-/// How often to check whether somebody still reads standard output.
+/// How often to check whether the reader of standard output has closed the pipe.
 const READER_CHECK_INTERVAL: Duration = Duration::from_millis(100);
-/// How long a command may wait at a terminal before it says what for.
+/// How long a command may wait at a terminal before it prints a note about the wait.
 pub(crate) const SILENT_WAIT_MAX: Duration = Duration::from_secs(1);
-/// The most bytes of a value in a list for a person.
+/// The maximum number of bytes of a value that a human-readable list shows.
 pub(crate) const SHOWN_BYTES: usize = 60;
 
 /// The values of `--output`.
@@ -42,7 +42,7 @@ pub(crate) struct Output {
     /// Whether control characters become `\xNN`.
     escapes: bool,
     out: BufWriter<Stdout>,
-    /// What the commands in advice need. The shell needs none.
+    /// The connection options to add to suggested commands. Empty in the shell.
     pub(crate) cluster_options: ClusterOptions,
 }
 
@@ -66,7 +66,8 @@ impl Output {
         self.is_terminal
     }
 
-    /// Prints as at a terminal, even to a pipe. This is for output that people read in a log.
+    /// Runs `print` with control characters escaped, even for a pipe. Use it for output that people
+    /// read in a log.
     pub(crate) fn escaped<T>(&mut self, print: impl FnOnce(&mut Output) -> T) -> T {
         self.escapes = true;
         let printed = print(self);
@@ -74,7 +75,8 @@ impl Output {
         printed
     }
 
-    /// Prepares a line for printing that may advise commands.
+    /// Formats an error or a hint for printing: adds the connection options to the commands in
+    /// `text`, and replaces control characters.
     pub(crate) fn advice(&self, text: &str) -> String {
         printable(&self.cluster_options.complete(text))
     }
@@ -84,7 +86,8 @@ impl Output {
         self.out.write_all(bytes)
     }
 
-    /// Writes text or a value. At a terminal, it keeps its line breaks and tabs.
+    /// Writes text or a value. At a terminal, escapes all control characters except line breaks and
+    /// tabs.
     pub(crate) fn text(&mut self, text: impl AsRef<[u8]>) -> io::Result<()> {
         let text = text.as_ref();
         // Pipes and files get the exact bytes. Only a terminal would act on escape sequences in
@@ -130,7 +133,7 @@ impl Output {
 
     /// Writes a JSON value on one line.
     pub(crate) fn json(&mut self, value: &Value) -> io::Result<()> {
-        // Escaped for pipes too, because the value stays the same.
+        // JSON is escaped for pipes too, because escaping does not change the decoded value.
         self.raw(escape_json(value.to_string()).as_bytes())?;
         self.raw(b"\n")
     }
@@ -144,14 +147,14 @@ impl Output {
         }
     }
 
-    /// Writes what is buffered, so that a program that reads from a pipe sees it at once.
+    /// Flushes the buffered output, so that a process that reads from a pipe sees it at once.
     pub(crate) fn flush(&mut self) -> io::Result<()> {
         self.out.flush()
     }
 }
 
-/// Waits until nobody reads standard output any more. In `watch a | head -1`, this ends the watch
-/// before the next change, which may come days later.
+/// Waits until the reader of standard output closes the pipe. In `watch a | head -1`, this ends the
+/// watch before the next change, which may come days later.
 pub(crate) async fn reader_gone() {
     while system::stdout_has_reader() {
         sleep(READER_CHECK_INTERVAL).await;
@@ -166,19 +169,19 @@ pub(crate) fn printable(text: &str) -> String {
         .collect()
 }
 
-/// Tells the user something on standard error. If that fails, the command still succeeds.
+/// Prints a line that starts with `note:` on standard error. Write errors are ignored.
 pub(crate) fn note(text: impl fmt::Display) {
     let _ = writeln!(io::stderr(), "note: {}", printable(&text.to_string()));
 }
 
-/// Like [`note`], for what only a person at a terminal needs to know.
+/// Like [`print_note`], but only if standard error is a terminal.
 pub(crate) fn note_at_terminal(text: impl fmt::Display) {
     if io::stderr().is_terminal() {
         note(text);
     }
 }
 
-/// Waits for `work`. If that takes a while, tells a person at a terminal what the command waits for.
+/// Awaits `work`. After [`SILENT_WAIT_MAX`], prints a "waiting for" note at a terminal.
 pub(crate) async fn waiting_for<T>(what: impl fmt::Display, work: impl Future<Output = T>) -> T {
     let mut work = pin!(work);
     if let Ok(done) = timeout(SILENT_WAIT_MAX, &mut work).await {
@@ -189,25 +192,25 @@ pub(crate) async fn waiting_for<T>(what: impl fmt::Display, work: impl Future<Ou
     work.await
 }
 
-/// The start of a long value, with an ellipsis.
+/// Truncates a value to [`SHOWN_VALUE_BYTES_MAX`], and marks the cut with an ellipsis.
 pub(crate) fn shortened(value: &[u8]) -> Cow<'_, [u8]> {
     shortened_to(SHOWN_BYTES, value)
 }
 
-/// At most `max` bytes from the start of a value, with an ellipsis if there are more.
+/// Truncates a value to at most `max` bytes, and marks the cut with an ellipsis.
 pub(crate) fn shortened_to(max: usize, value: &[u8]) -> Cow<'_, [u8]> {
     if value.len() <= max {
         return value.into();
     }
 
-    // A cut within a character of UTF-8 would show its bytes as numbers.
+    // Cut at a UTF-8 character boundary, or the partial character would be printed as escapes.
     let starts_character = |at: &usize| value.get(*at).is_some_and(|byte| byte & 0xc0 != 0x80);
     let end = (max - 3..=max).rfind(starts_character);
     let (start, _) = value.split_at(end.unwrap_or(max));
     [start, "…".as_bytes()].concat().into()
 }
 
-/// A key or value in JSON: a string if it is UTF-8, otherwise `{"base64": "..."}`.
+/// Converts a key or value to JSON: a string if it is UTF-8, otherwise `{"base64": "..."}`.
 pub(crate) fn bytes_json(bytes: &[u8]) -> Value {
     match std::str::from_utf8(bytes) {
         Ok(text) => json!(text),
@@ -215,7 +218,7 @@ pub(crate) fn bytes_json(bytes: &[u8]) -> Value {
     }
 }
 
-/// A key-value in JSON, with its revisions and its lease.
+/// Converts a key-value to JSON, with its revisions and its lease.
 pub(crate) fn kv_json(kv: &KeyValue) -> Value {
     json!({
         "key": bytes_json(&kv.key),
@@ -265,11 +268,11 @@ pub(crate) fn table(heading: &[&str], numeric: &[&str], rows: &[Vec<String>]) ->
     text
 }
 
-/// The width of each column, which is that of its widest cell.
+/// Returns the width of each column: the width of its widest cell or its heading.
 pub(crate) fn column_widths(heading: &[&str], rows: &[Vec<String>]) -> Vec<usize> {
     let width = |column: usize, name: &str| {
         let cells = rows.iter().filter_map(|row| row.get(column));
-        // Characters and not bytes, because that is what people see.
+        // Count characters instead of bytes, to match the width on the screen.
         let widths = cells.map(|cell| cell.chars().count());
         widths.max().unwrap_or(0).max(name.chars().count())
     };

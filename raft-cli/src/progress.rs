@@ -2,13 +2,13 @@
 
 use indicatif::{ProgressBar, ProgressStyle};
 
-/// A bar for work on `total` keys. `action` is a word such as "writing".
+/// Creates a progress bar for `total` keys. `action` is its label, such as "writing".
 pub(crate) fn keys(action: &'static str, total: u64) -> ProgressBar {
     let template = "{msg} {bar:30} {human_pos} of {human_len} keys";
     bar(template, action, total)
 }
 
-/// A bar for work on `total` bytes.
+/// Creates a progress bar for `total` bytes.
 pub(crate) fn bytes(action: &'static str, total: u64) -> ProgressBar {
     bar("{msg} {bar:30} {bytes} of {total_bytes}", action, total)
 }

@@ -1,4 +1,4 @@
-//! Shows a person how a value has changed.
+//! Shows how a value has changed: as a unified diff, or as an excerpt around the first difference.
 
 use std::io;
 use std::time::Duration;
@@ -7,23 +7,25 @@ use similar::TextDiff;
 
 use crate::output::{Output, SHOWN_BYTES, shortened};
 
-/// How long to search for the shortest diff. After that, the diff is still right, but longer.
+/// How long to search for the shortest diff. After a timeout, the diff is still correct, but
+/// longer.
 const SEARCH_MAX: Duration = Duration::from_secs(1);
-/// How many lines the start of a diff has.
+/// The maximum number of lines of a truncated diff.
 const START_LINES: usize = 40;
-/// How many bytes before the first difference an excerpt has.
+/// The number of bytes that an excerpt shows before the first difference.
 const CONTEXT_BYTES: usize = 20;
 
-/// A change of a text with several lines.
+/// The old and the new version of a multi-line text value.
 pub(crate) struct TextChange<'a> {
-    /// None if the key is created.
+    /// The old value. `None` if the key is created.
     old: Option<&'a str>,
-    /// None if the key is deleted.
+    /// The new value. `None` if the key is deleted.
     new: Option<&'a str>,
 }
 
 impl<'a> TextChange<'a> {
-    /// None if a value is binary, or if neither value has several lines.
+    /// Creates the change from `old` to `new`. Returns `None` if a value is binary, or if neither
+    /// value has several lines.
     pub(crate) fn of(old: Option<&'a [u8]>, new: Option<&'a [u8]>) -> Option<TextChange<'a>> {
         let as_text = |value: Option<&'a [u8]>| value.map(str::from_utf8).transpose().ok();
         let change = TextChange {
@@ -79,7 +81,7 @@ impl<'a> TextChange<'a> {
     }
 }
 
-/// The part of a long value in which it begins to differ from another value.
+/// Returns a short excerpt of `value` that includes its first difference from `other`.
 pub(crate) fn excerpt(value: &[u8], other: Option<&[u8]>) -> Vec<u8> {
     let pairs = value.iter().zip(other.unwrap_or_default());
     let common = pairs.take_while(|(ours, theirs)| ours == theirs).count();
@@ -88,7 +90,7 @@ pub(crate) fn excerpt(value: &[u8], other: Option<&[u8]>) -> Vec<u8> {
     }
 
     let (_, rest) = value.split_at(common - CONTEXT_BYTES);
-    // A cut within a character of UTF-8 would show its bytes as numbers.
+    // Cut at a UTF-8 character boundary, or the partial character would be printed as escapes.
     let partial = rest.iter().take(3).take_while(|byte| *byte & 0xc0 == 0x80);
     let (_, rest) = rest.split_at(partial.count());
     ["…".as_bytes(), &shortened(rest)].concat()

@@ -1,5 +1,6 @@
-//! A list that is written once and then read in order. A short one stays in memory. A long one
-//! moves to a temporary file, which only this user can read, and which disappears with the process.
+//! A list that spills to disk, and is written once and then read in order. A short list stays in
+//! memory. A long list moves to a temporary file, which only this user can read, and which
+//! disappears with the process.
 
 use std::io::{self, BufRead, BufReader, BufWriter, Read, Seek, Write};
 use std::marker::PhantomData;
@@ -11,10 +12,11 @@ use tempfile::SpooledTempFile;
 
 use crate::failure::{Exit, Failure, Outcome};
 
-/// A longer list moves to a file.
+/// The size above which a spool moves from memory to a temporary file.
 const MEMORY_BYTES_MAX: usize = 8 << 20;
 
-/// A list that is being written. Each element is stored as its length and its encoding.
+/// The writing side of a list that spills to disk. Each element is stored as its length and its
+/// encoding.
 pub(crate) struct Spool<T> {
     file: BufWriter<SpooledTempFile>,
     element: PhantomData<T>,
@@ -36,8 +38,10 @@ impl<T: Serialize> Spool<T> {
     }
 
     pub(crate) fn into_reader(self) -> Result<SpoolReader<T>, Failure> {
-        let file = self.file.into_inner();
-        let mut file = file.map_err(|error| failure(error.into_error()))?;
+        let mut file = self
+            .file
+            .into_inner()
+            .map_err(|error| failure(error.into_error()))?;
         file.rewind().map_err(failure)?;
         Ok(SpoolReader {
             file: BufReader::new(file),
@@ -46,7 +50,7 @@ impl<T: Serialize> Spool<T> {
     }
 }
 
-/// A list that is being read.
+/// Reads the elements of a finished [`Spool`] in order.
 pub(crate) struct SpoolReader<T> {
     file: BufReader<SpooledTempFile>,
     element: PhantomData<T>,
@@ -58,7 +62,7 @@ impl<T: DeserializeOwned> SpoolReader<T> {
         self.file.rewind().map_err(failure)
     }
 
-    /// The next element, or None at the end.
+    /// Reads the next element. Returns `None` at the end of the list.
     pub(crate) fn read(&mut self) -> Result<Option<T>, Failure> {
         if self.file.fill_buf().map_err(failure)?.is_empty() {
             return Ok(None);
@@ -69,8 +73,8 @@ impl<T: DeserializeOwned> SpoolReader<T> {
         let mut encoded = vec![0; usize::from_ne_bytes(length)];
         self.file.read_exact(&mut encoded).map_err(failure)?;
 
-        let element = packed::unpack("element", &encoded.into(), 0);
-        let element = element.map_err(|error| failure(io::Error::other(error)))?;
+        let element = packed::unpack("element", &encoded.into(), 0)
+            .map_err(|error| failure(io::Error::other(error)))?;
         Ok(Some(element))
     }
 }

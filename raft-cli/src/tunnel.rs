@@ -1,4 +1,5 @@
-//! `--tunnel`: reaches nodes that use the port of their program, through a command of that program.
+//! `--tunnel`: connects through a user-supplied command, to reach nodes that share the port of
+//! their application.
 
 use std::io;
 use std::process::Command;
@@ -7,12 +8,14 @@ use raft_net_tcp::{Remote, Tunnel, Tunnels};
 
 use crate::system;
 
-/// Opens each connection with a command, which gets the address as its last argument.
+/// Returns a connector that runs `command` for each connection, with the address as the last
+/// argument.
 pub(crate) fn tunnels(command: String) -> Tunnels {
     Tunnels::new(move |address| std::future::ready(open(&command, &address)))
 }
 
-/// Starts the command. Its standard input and output are the connection, and it ends with them.
+/// Starts the tunnel command. Its standard input and output carry the connection, and the command
+/// ends when they close.
 fn open(command: &str, address: &str) -> io::Result<Tunnel> {
     let words = shell_words::split(command).map_err(io::Error::other)?;
     let Some((program, arguments)) = words.split_first() else {
@@ -24,6 +27,6 @@ fn open(command: &str, address: &str) -> io::Result<Tunnel> {
     let stream = system::spawn_connected(command)
         .map_err(|error| io::Error::other(format!("cannot run {program}: {error}")))?;
 
-    // The command vouches for the node.
+    // The tunnel command is trusted to have authenticated the node.
     Ok(Tunnel::new(stream, Remote::AnyNode))
 }

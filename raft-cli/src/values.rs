@@ -27,8 +27,8 @@ pub(crate) fn name() -> impl TypedValueParser<Value = OsString> {
     })
 }
 
-/// Parses a prefix where leaving it out means all keys. An empty one is usually a mistake: the
-/// variable of a script is not set.
+/// Parses an optional `--prefix`, whose absence means all keys. An empty prefix is rejected,
+/// because it usually comes from an unset variable in a script.
 pub(crate) fn optional_prefix() -> impl TypedValueParser<Value = OsString> {
     OsStringValueParser::new().try_map(|prefix| {
         if prefix.is_empty() {
@@ -39,8 +39,8 @@ pub(crate) fn optional_prefix() -> impl TypedValueParser<Value = OsString> {
     })
 }
 
-/// Fails if a prefix ends within a word. With `app`, a command would also take the keys of
-/// `app-dev/`, and the file `port` would become the key `appport`.
+/// Fails unless a prefix is empty or ends with a separator. With `app`, a command would also take
+/// the keys of `app-dev/`, and the file `port` would become the key `appport`.
 pub(crate) fn check_whole_prefix(prefix: &[u8]) -> Result<(), Failure> {
     if prefix.last().is_none_or(u8::is_ascii_punctuation) {
         return Ok(());
@@ -54,7 +54,7 @@ pub(crate) fn check_whole_prefix(prefix: &[u8]) -> Result<(), Failure> {
     Err(Failure::usage(message).hint(format!("use {option}")))
 }
 
-/// Parses a revision.
+/// Parses a revision number, which must be at least 1.
 pub(crate) fn revision(text: &str) -> Result<Revision, &'static str> {
     match text.parse() {
         Ok(0) => Err("the first revision is 1, the empty store"),
@@ -87,8 +87,8 @@ fn split_lock(text: &OsStr) -> Option<(Bytes, Token)> {
     (token > 0).then(|| (Bytes::copy_from_slice(key), token))
 }
 
-/// Parses the id of a lease. It has the form that it has in the key of a lock, and that `etcdctl`
-/// prints: hexadecimal digits, perhaps after zeros.
+/// Parses a lease id: hexadecimal digits, perhaps with leading zeros. The keys of locks and the
+/// output of `etcdctl` use the same form.
 pub(crate) fn lease_id(text: &str) -> Result<LeaseId, String> {
     match parse_lease_id(text) {
         Some(id) if id > 0 => Ok(id),
@@ -99,7 +99,7 @@ pub(crate) fn lease_id(text: &str) -> Result<LeaseId, String> {
 /// Like [`lease_id`], but accepts 0, which means no lease.
 pub(crate) fn parse_lease_id(text: &str) -> Option<LeaseId> {
     let digits = text.strip_prefix("0x").unwrap_or(text);
-    // The standard library also accepts a sign.
+    // Check the digits first, because `from_str_radix` also accepts a sign.
     if !digits.bytes().all(|byte| byte.is_ascii_hexdigit()) {
         return None;
     }
@@ -117,7 +117,7 @@ pub(crate) fn duration(text: &str) -> Result<Duration, String> {
     if time.is_zero() {
         return Err("must be longer than zero".to_owned());
     }
-    // A duration can become the time to live of a lease, so it has that limit.
+    // Any duration may become the TTL of a lease, so the maximum TTL applies.
     if time > Duration::from_millis(TTL_MS_MAX) {
         return Err(format!("must be at most {}d", TTL_MS_MAX / 86_400_000));
     }
@@ -142,7 +142,8 @@ pub(crate) fn format_time(time: OffsetDateTime) -> String {
     format!("{}T{hour:02}:{minute:02}:{second:02}Z", time.date())
 }
 
-/// The keys from `from` up to `to`, exclusive. Without `to`, all keys from `from`.
+/// Returns the key range from `from` up to `to`, exclusive, or without an end if `to` is `None`.
+/// Fails if the range is empty.
 pub(crate) fn key_range(from: Bytes, to: Option<Bytes>) -> Result<KeyRange, Failure> {
     match &to {
         Some(to) if *to <= from => {
@@ -156,7 +157,8 @@ pub(crate) fn key_range(from: Bytes, to: Option<Bytes>) -> Result<KeyRange, Fail
     }
 }
 
-/// What to type instead, if no key was found and the user seems to have meant several.
+/// Returns a hint to use `--prefix`, for a key that matched nothing and looks like a wildcard or a
+/// folder.
 pub(crate) fn no_match_hint(keys: &KeyRange) -> Option<String> {
     let (KeyRange::Key(name) | KeyRange::Prefix(name)) = keys else {
         return None;
@@ -181,19 +183,20 @@ pub(crate) fn note_no_match(keys: &KeyRange) {
     }
 }
 
-/// The option that selects the keys of a prefix.
+/// Formats the option `--prefix` with a quoted value, for a suggested command.
 pub(crate) fn prefix_option(prefix: &[u8]) -> String {
     option("--prefix", system::os_string(prefix.to_vec()))
 }
 
-/// Tells how to select the keys of a prefix.
+/// Returns a hint that says how to select all keys with `prefix`.
 pub(crate) fn prefix_hint(prefix: impl AsRef<[u8]>) -> String {
     let option = prefix_option(prefix.as_ref());
     let prefix = quote(system::os_string(prefix.as_ref().to_vec()));
     format!("for all keys that start with {prefix}, use {option}")
 }
 
-/// Whether the command line ends with `--`. Usually, the variable with a command is not set then.
+/// Whether the command line ends with `--`. That usually means that a script's variable for the
+/// command is unset.
 pub(crate) fn ends_with_separator() -> bool {
     std::env::args_os()
         .next_back()

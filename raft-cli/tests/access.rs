@@ -1,4 +1,4 @@
-//! `user`, `role` and `access`, against a fake cluster that takes every client for one user.
+//! `user`, `role` and `access`, against a fake cluster that treats all clients as one user.
 
 use std::os::unix::fs::PermissionsExt;
 
@@ -18,7 +18,7 @@ fn an_admin_manages_users_and_closes_access() {
         shown.out.starts_with(open) && shown.out.contains("no users"),
         "{shown:?}"
     );
-    // Otherwise, all applications would stop.
+    // Authentication without users would lock out all applications.
     let refused = cli(&["access", "close"]);
     refused.exits(9).says("no users");
     let web = [
@@ -50,7 +50,7 @@ worker  backend  –                        1, expires in 90 days  0 B   20 %
 NAME     GRANTS     LIMIT
 backend  rw:/app/*  20 %
 ");
-    // Each of these is refused, and says what to do.
+    // Each of these commands is rejected, some with a hint.
     for (arguments, status, hint) in [
         (&["user", "add", "web"][..], 9, "user allow"),
         (
@@ -70,7 +70,7 @@ backend  rw:/app/*  20 %
     cli(&["access", "close"]).ok(closed);
     cli(&["access", "show"]).ok(closed);
 
-    // The document can be kept in a file.
+    // The users and roles can be saved in a file, and set from it.
     let file = tempfile::NamedTempFile::new().unwrap();
     let shown = cli(&["-o", "json", "access", "show"]);
     assert_eq!(
@@ -80,14 +80,14 @@ backend  rw:/app/*  20 %
     std::fs::write(file.path(), &shown.out).unwrap();
     let path = file.path().to_str().unwrap();
     cli(&["access", "open"]).ok(open);
-    // Rights and tokens that were taken away since must not come back unnoticed.
+    // An outdated file must not silently restore revoked permissions and tokens.
     let outdated = cli(&["access", "set", path]);
     outdated.exits(9).says("remove `version`");
     let mut document: Value = serde_json::from_str(&shown.out).unwrap();
     document.as_object_mut().unwrap().remove("version");
     std::fs::write(file.path(), document.to_string()).unwrap();
     cli(&["access", "set", path]).ok(&format!("2 users, 1 role\n{closed}"));
-    // A file that is in force can be set again, even with its old version.
+    // A file that equals the current settings can be set again, even with its old version.
     std::fs::write(file.path(), &shown.out).unwrap();
     cli(&["access", "set", path]).ok(&format!("2 users, 1 role\n{closed}"));
     document.as_object_mut().unwrap().remove("closed");
@@ -148,7 +148,7 @@ fn a_refusal_names_the_command_that_allows_it() {
     world.cluster.set_user("web");
     assert_eq!(world.cli(&["put", "*", "1"]).status, 0);
     assert_eq!(world.cli(&["put", "/b", "1"]).status, 9);
-    // Only an admin can open access again.
+    // Only an admin can disable authentication.
     world.cli(&["access", "open"]).exits(9);
 }
 

@@ -1,18 +1,18 @@
-//! Advice works when it is pasted.
+//! The commands that `raft-cli` suggests in hints work when they are pasted into a shell.
 #![cfg(unix)]
 
 use xtask_process::hermetic_command;
 
 use crate::common::{Ran, World, quoted_program, run, words};
 
-/// Runs a line in bash, where no variable names the cluster.
+/// Runs a line in bash, where no environment variable names the cluster.
 fn paste(line: &str) -> Ran {
     let program = quoted_program();
     let script = format!("raft-cli() {{ {program} --timeout 60s \"$@\"; }}; {line}");
     run(hermetic_command("bash").args(["-c", &script]), "")
 }
 
-/// The rest of the line with these words.
+/// Returns the text between the first occurrence of `words` and the end of that line.
 fn after<'a>(text: &'a str, words: &str) -> &'a str {
     text.split_once(words)
         .expect(text)

@@ -1,6 +1,6 @@
-//! Tests that run `raft-cli`, in one program so that they link once.
+//! Tests that run `raft-cli`, in one test binary so that they link once.
 //!
-//! `cargo test --test raft-cli usage::` runs the tests of one file.
+//! `cargo test --test raft-cli status::` runs the tests of one file.
 #![allow(
     clippy::unwrap_used,
     clippy::indexing_slicing,

@@ -1,4 +1,4 @@
-//! `raft-cli certs`, judged by `openssl`.
+//! `raft-cli certs`, with `openssl` as an independent verifier.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -19,7 +19,7 @@ use crate::common::{Ran, SHORT_TIMEOUT, command, quoted_program, run, words};
 struct Certificates(TempDir);
 
 impl Certificates {
-    /// With a CA.
+    /// Creates a directory that has a CA.
     fn new() -> Certificates {
         let new = Certificates(tempfile::tempdir().unwrap());
         new.ok(&["ca"]);
@@ -52,17 +52,19 @@ impl Certificates {
         path.metadata().unwrap().permissions().mode() & 0o7777
     }
 
-    /// Whether `openssl` succeeds, and its output.
+    /// Runs `openssl`. Returns whether it succeeded, and its output.
     fn openssl(&self, arguments: &str) -> (bool, String) {
-        let mut openssl = hermetic_command("openssl");
-        let output = openssl.args(arguments.split(' ')).current_dir(&self.0);
-        let output = output.output().expect("the tests need openssl");
+        let output = hermetic_command("openssl")
+            .args(arguments.split(' '))
+            .current_dir(&self.0)
+            .output()
+            .expect("the tests need openssl");
         let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
         (output.status.success(), text)
     }
 }
 
-/// Acceptance test 1 of the certificates. The strict checks are those that Python and others make.
+/// Acceptance test 1 of the certificates. Uses strict X.509 checks, as Python and others do.
 #[test]
 #[ignore = "needs openssl"]
 fn openssl_accepts_every_certificate() {
@@ -140,7 +142,7 @@ fn a_certificate_is_renewed_and_a_ca_is_not() {
     ran.fails(2).says("certs/ca/ca.key already exists");
     assert_eq!(certificates.read("ca/ca.key"), ca);
 
-    // While a cluster changes its CA, `ca.crt` has both, and the new one signs.
+    // During a CA rotation, `ca.crt` has both CAs, and the new CA signs.
     let place = certificates.0.path().join("certs");
     fs::rename(place.join("ca"), place.join("old")).unwrap();
     certificates.ok(&["ca"]);
@@ -172,7 +174,7 @@ fn show_knows_when_certificates_end() {
     certificates.ok(&["client", "admin", "--days", "30"]);
     assert_eq!(certificates.run(&["show"]).status, 0, "it is new");
 
-    // This one has been valid for years.
+    // This certificate was issued years ago, and expires soon.
     let home = tempfile::tempdir().unwrap();
     let mut authority = Authority::new(home.path());
     authority.lifetime = Some(Duration::from_secs(20 * 86_400));
@@ -180,7 +182,7 @@ fn show_knows_when_certificates_end() {
     let ran = certificates.run(&["show", old.to_str().unwrap()]);
     ran.exits(10).says("old/tls.crt expires in 20 days\n");
 
-    // Certificates of other programs, with both forms of a time.
+    // Certificates from other tools, with both time formats of X.509.
     for (name, days) in [("short", 1), ("long", 20_000)] {
         let (made, text) = certificates.openssl(&format!(
             "req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=admin -days {days} -keyout {name}.key -out {name}.crt"
@@ -251,7 +253,8 @@ fn wrong_files_and_names_are_explained() {
     );
 }
 
-/// `bench` has clients of its own. A command of `lock` runs in another directory.
+/// `bench` creates its own clients, and the command of `lock` may change its directory. Both must
+/// still find the certificates.
 #[test]
 #[ignore = "slow; use cargo xtask test"]
 fn bench_and_commands_with_a_lock_use_the_certificates() {

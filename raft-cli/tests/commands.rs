@@ -1,4 +1,4 @@
-//! Commands against a fake cluster: their output as text and as JSON, and their exit statuses.
+//! Key-value commands and the shell, against a fake cluster: text and JSON output, exit statuses.
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::process::Stdio;
@@ -53,8 +53,8 @@ fn put_and_get() {
     );
 }
 
-/// kubectl CVE-2021-25743: what a user writes must not control the terminal of others. A pipe gets
-/// the exact bytes.
+/// kubectl CVE-2021-25743: stored keys and values must not control the terminal of another user. A
+/// pipe gets the exact bytes.
 #[test]
 #[ignore = "needs script"]
 #[cfg(target_os = "linux")]
@@ -133,14 +133,14 @@ fn a_request_with_a_too_large_reply_changes_nothing() {
 
 #[test]
 fn empty_variables_count_as_unset() {
-    // The default endpoints may be those of a cluster that runs here.
+    // A real cluster may run at the default endpoints, so the command may succeed or fail.
     let ran = run(
         command()
             .args(["--timeout", "100ms", "leader"])
             .env("RAFT_ENDPOINTS", ""),
         "",
     );
-    // These are the statuses of wrong usage and of a panic.
+    // 2 is the exit status of a usage error, and 101 that of a panic.
     assert!(![2, 101].contains(&ran.status), "{}", ran.err);
     let world = World::new(1);
     let ran = world.run(command().args(["get", "a"]).env("RAFT_TIMEOUT", ""), "");
@@ -163,7 +163,7 @@ fn commands_have_the_aliases_that_people_try_first() {
     world.cli(&["ls"]).ok("z\n");
 }
 
-/// The lease in the output `... lease N`.
+/// Returns the lease id in the output `... lease N`.
 fn lease_of(line: &str) -> String {
     let (_, lease) = line.trim_end().split_once(" lease ").unwrap();
     lease.to_owned()
@@ -199,7 +199,7 @@ fn a_failed_put_with_ttl_leaves_no_lease() {
     world.cli(&["lease", "list"]).ok("");
 }
 
-/// If the put was applied, the key must be deleted after its time.
+/// If the put was applied, the key must stay until its TTL expires.
 #[test]
 fn a_put_with_an_unknown_outcome_keeps_its_lease() {
     let world = World::new(1);

@@ -73,7 +73,7 @@ fn a_transaction_comes_from_a_file_or_standard_input() {
     refused.exits(9);
     let message = "error: 3000 steps in a branch; at most 128 are allowed\n";
     assert_eq!(refused.err, message);
-    // There, standard input has the commands.
+    // In the shell, standard input carries the commands, so `txn` needs a file.
     let quoted = shell_words::quote(file.to_str().unwrap());
     let shell = world.shell(&[], &format!("txn\ntxn {quoted}\n"));
     shell.says("give a FILE");
@@ -179,7 +179,7 @@ fn leases_can_be_granted_renewed_shown_and_revoked() {
         assert_eq!(gone.err, message, "{arguments:?}");
     }
     world.cli(&["lease", "grant", "10ms"]).exits(2);
-    // The shell does not renew it either.
+    // The shell does not renew a lease that it has granted.
     world.shell(&[], "lease grant 1s\n");
     wait_until("the lease has expired", || {
         world.cluster.store(|store| store.lease_count()) == 0
@@ -207,8 +207,8 @@ fn the_lease_of_a_lock_can_be_copied_from_its_key() {
 #[test]
 fn keep_alive_runs_until_the_lease_ends() {
     let world = World::new(1);
-    let id = world.cli(&["lease", "grant", "6s"]).out;
-    let id = id.trim_end();
+    let granted = world.cli(&["lease", "grant", "6s"]).out;
+    let id = granted.trim_end();
     world.cli(&["lease", "keep-alive", id, "--once"]).ok("6s\n");
     let mut keeper = Lines::of(&world, &["lease", "keep-alive", id, "--repeat"]);
     assert_eq!(keeper.next(), "6s\n");
@@ -395,7 +395,7 @@ fn observe_shows_the_leader_and_each_change() {
     assert_eq!(observe.next(), "-\n");
 }
 
-/// As after a restore: another cluster answers at the same address. F-C16.
+/// As after a restore: another cluster responds at the same address. F-C16.
 #[test]
 #[ignore = "slow; use cargo xtask test"]
 fn everything_that_waits_ends_when_the_cluster_is_replaced() {
@@ -404,7 +404,7 @@ fn everything_that_waits_ends_when_the_cluster_is_replaced() {
     let id = world.cli(&["lease", "grant", "1h"]).out;
     let mut held = Lines::of(&world, &["lock", "job", "--ttl", "1h"]);
     assert_ne!(held.next(), "");
-    // Both must have seen the cluster before it is replaced.
+    // Both processes must have seen the cluster before it is replaced.
     let mut renewing = Lines::of(&world, &["lease", "keep-alive", id.trim_end(), "--repeat"]);
     let mut status = Lines::of(&world, &["status", "--watch"]);
     for started in [&mut renewing, &mut status] {

@@ -1,18 +1,19 @@
-//! A command that leaves out a part of its input or of its work does not succeed.
+//! `raft-cli` fails instead of silently ignoring some of its input or skipping work.
 #![cfg(unix)]
 
 use std::io::{Seek, Write};
 
 use crate::common::{World, alone, words};
 
-/// Runs a command whose output nobody reads. Returns its exit status and standard error.
+/// Runs a command whose standard output is a closed pipe. Returns its exit status and standard
+/// error.
 fn without_reader(world: &World, line: &str, input: &str) -> (i32, String) {
     let mut file = tempfile::tempfile().unwrap();
     file.write_all(input.as_bytes()).unwrap();
     file.rewind().unwrap();
     let (reader, mut writer) = std::io::pipe().unwrap();
     drop(reader);
-    // A process that another test is starting may still have the other end.
+    // A process that another test is starting may still hold the read end of the pipe.
     while writer.write(b"x").is_ok() {}
 
     let mut command = world.command(&words(line));

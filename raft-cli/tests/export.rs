@@ -10,20 +10,20 @@ use serde_json::json;
 
 use crate::common::{Ran, World, alone, command};
 
-/// The time limit of commands with much data, which are slow on a busy machine.
+/// The timeout for commands with much data, which are slow on a busy machine.
 const PATIENT: &str = "--timeout=30s";
 
 fn import(world: &World, options: &[&str], input: &str) -> Ran {
     world.run(command().args([PATIENT, "import"]).args(options), input)
 }
 
-/// A line for each key and value.
+/// Formats each key and value as a JSON line of an export.
 fn lines(pairs: &[(&str, &str)]) -> String {
     let line = |(key, value): &(&str, &str)| format!("{}\n", json!({"key": key, "value": value}));
     pairs.iter().map(line).collect()
 }
 
-/// Lines for the keys `0000`, `0001` and so on.
+/// Returns export lines for the keys `0000`, `0001` and so on.
 fn numbered_lines(count: u32, value: &str) -> String {
     let line = |number| lines(&[(&format!("{number:04}"), value)]);
     (0..count).map(line).collect()
@@ -89,19 +89,23 @@ fn any_keys_and_values_pass_through_a_pipe() {
     }
 }
 
-/// Exports keys that need several replies. Calls `meanwhile` before the export asks for the last.
+/// Exports keys that need several replies. Calls `meanwhile` before the export requests the last
+/// reply.
 fn export_with_pause(world: &World, meanwhile: impl FnOnce()) -> (Option<i32>, String) {
     for key in ["a", "b", "c"] {
         put(world, key, vec![b'v'; 600 << 10]);
     }
     put(world, "z", "old");
 
-    let mut export = world.command(&[PATIENT, "export"]);
-    let export = export.stdout(Stdio::piped()).stderr(Stdio::null());
-    let mut export = export.spawn().unwrap();
+    let mut export = world
+        .command(&[PATIENT, "export"])
+        .stdout(Stdio::piped())
+        .stderr(Stdio::null())
+        .spawn()
+        .unwrap();
     let mut output = BufReader::new(export.stdout.take().unwrap());
 
-    // The export cannot go on, because the first value is larger than the pipe.
+    // The export blocks, because the first value is larger than the pipe's buffer.
     let mut text = String::new();
     output.read_line(&mut text).unwrap();
     meanwhile();

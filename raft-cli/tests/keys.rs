@@ -1,10 +1,10 @@
-//! Which keys a command selects, and what it says if the user has probably meant others.
+//! How commands select keys by name or prefix, and the hints for a probably mistaken selection.
 
 use serde_json::json;
 
 use crate::common::{World, words};
 
-/// A cluster with two keys under `app/`, and one after them.
+/// A cluster with two keys under `app/`, and one key under `billing/`.
 pub(crate) fn world() -> World {
     let world = World::new(1);
     let lines = "put app/a 1\nput app/b 2\nput billing/secret 3\n";

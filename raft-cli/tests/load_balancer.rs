@@ -96,7 +96,7 @@ impl Hidden {
         run(&mut self.command("admin", line), "")
     }
 
-    /// Runs a command three times, so that it begins at different nodes.
+    /// Runs a command three times, so that it connects to different nodes, and asserts its status.
     #[track_caller]
     fn always_exits(&self, user: &str, line: &str, status: i32) {
         for _ in 0..3 {
@@ -163,7 +163,7 @@ fn each_user_keeps_its_permissions() {
     ] {
         cluster.admin(line).exits(0);
     }
-    // Even while access is open, a common name does not see the hashes of passwords.
+    // Even with authentication disabled, a common-name user cannot see password hashes.
     cluster.always_exits("old", "access show", REFUSED);
     cluster.admin("access close").exits(0);
 
@@ -175,7 +175,7 @@ fn each_user_keeps_its_permissions() {
     cluster.always_exits("boss", "put other 1", REFUSED);
     cluster.always_exits("stranger", "put other 1", REFUSED);
 
-    // A token counts instead of the certificate, until it is revoked.
+    // A token takes precedence over the certificate, until it is revoked.
     let token = cluster.admin("user token old").exits(0).out.clone();
     replace(&cluster.path("token"), &token);
     cluster.always_exits("web", "--token-file token put old/key 2", 0);
@@ -243,10 +243,12 @@ fn leadership_moves_to_a_preferred_voter_and_the_voters_follow_a_list() {
     wait_until("it leads", || cluster.leader() == preferred);
 
     let voters = || {
-        let members = cluster.admin("-o json member list").json()[0]["members"].clone();
-        let members = members.as_array().unwrap().iter();
-        let ids = members.map(|member| member["id"].as_u64().unwrap());
-        ids.collect::<Vec<_>>()
+        let replies = cluster.admin("-o json member list").json();
+        let members = replies[0]["members"].as_array().unwrap();
+        members
+            .iter()
+            .map(|member| member["id"].as_u64().unwrap())
+            .collect::<Vec<_>>()
     };
     let list = format!(
         "member set-voters 1={},2={}",

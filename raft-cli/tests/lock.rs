@@ -68,13 +68,13 @@ impl Holder {
         self.process.signal(signal).unwrap();
     }
 
-    /// Waits for its end. Returns the exit status and the text on standard error.
+    /// Waits until the process exits. Returns the exit status and the text on standard error.
     fn wait(&mut self) -> (i32, String) {
         let status = self.process.wait(WAIT_TIMEOUT).unwrap();
         let mut text = String::new();
         let mut stderr = self.process.stderr.take().unwrap();
         stderr.read_to_string(&mut text).unwrap();
-        // A shell reports the same number.
+        // A shell also reports death by a signal as 128 plus the signal.
         let signaled = status.signal().map(|signal| 128 + signal);
         (status.code().or(signaled).unwrap(), text)
     }
@@ -156,7 +156,7 @@ fn the_command_has_standard_input_and_the_variables_of_the_lock() {
     ran.ok(&format!("boss 10.0.0.7:80 {token}\nOK {}\n", token + 1));
 }
 
-/// All keys under the lock's name belong to the lock. One without a lease would block it forever.
+/// All keys under the lock's name belong to the lock. A key without a lease would block it forever.
 #[test]
 fn a_key_that_blocks_a_lock_is_named() {
     let world = World::new(1);
@@ -319,7 +319,7 @@ fn clients_get_the_lock_in_the_order_of_their_requests() {
         ));
         wait_until("it waits", || queued(&world, "job").len() == number + 2);
     }
-    // One of them is killed, and its lease ends. The next one takes its place.
+    // One waiter is killed, and its lease is revoked. The next waiter moves up in the queue.
     drop(waiting.remove(1));
     revoke(&world, [queued(&world, "job")[2].lease]);
     std::fs::write(first.folder.path().join("done"), "").unwrap();
@@ -370,7 +370,7 @@ fn signals_are_forwarded_to_the_process_group() {
     }
 }
 
-/// So `nohup` works.
+/// `nohup` relies on the command inheriting an ignored SIGHUP.
 #[test]
 fn the_command_inherits_ignored_signals() {
     let world = World::new(1);
@@ -404,7 +404,8 @@ fn revoking_the_lease_ends_the_command() {
     );
 }
 
-/// The inner lock is still held, and alone would give its command ten seconds after SIGTERM. F-C11.
+/// The inner lock is still held. Without the outer lock, its command would get ten seconds after
+/// SIGTERM. F-C11.
 #[test]
 #[ignore = "runs alone; use cargo xtask test"]
 fn a_nested_lock_ends_with_the_outer_one() {

@@ -1,4 +1,4 @@
-//! `lock --lease` and `lock --limit`.
+//! Locks that use an existing lease (`lock --lease`), and semaphores (`lock --limit`).
 
 use std::process::Stdio;
 

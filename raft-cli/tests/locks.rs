@@ -1,4 +1,4 @@
-//! The list of locks.
+//! The `locks` command, which lists holders and waiters.
 
 use serde_json::json;
 
@@ -20,7 +20,7 @@ fn holders_and_queues_are_listed_in_order() {
     let world = World::new(1);
     world.cli(&["locks"]).only_notes("no lock is held");
 
-    // The order of the queue is not that of the keys.
+    // Make the queue order differ from the key order.
     let mut leases = [grant(&world), grant(&world)];
     leases.sort();
     let holder = enter(&world, "jobs/a", &leases[1], "web1:7");

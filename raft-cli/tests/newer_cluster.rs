@@ -1,4 +1,4 @@
-//! `raft-cli` with the node of a simulated successor.
+//! `raft-cli` against a node that simulates the next release.
 
 use std::io;
 
@@ -10,7 +10,7 @@ use xtask_fixtures::free_ports::addresses;
 
 use crate::common::{command, run, wait_until};
 
-/// An empty state machine that was built with the next toolkit.
+/// An empty state machine that claims to support the next toolkit version.
 struct Successor;
 
 impl StateMachine for Successor {

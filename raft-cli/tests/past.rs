@@ -1,4 +1,4 @@
-//! `history`, `diff` and `revert`.
+//! The commands that use older revisions: `history`, `diff` and `revert`.
 
 use std::io::Read;
 use std::process::{Child, Stdio};
@@ -10,7 +10,8 @@ use xtask_process::hermetic_command;
 
 use crate::common::{Ran, World, alone, words};
 
-/// Runs a command line without quotes. Commands with much data are slow on a busy machine.
+/// Runs a command line without quotes. The timeout is long, because commands with much data are
+/// slow on a busy machine.
 fn cli(world: &World, line: &str) -> Ran {
     world.cli(&words(&format!("--timeout=30s {line}")))
 }
@@ -188,7 +189,7 @@ fn revert_restores_the_keys_at_one_revision_and_can_be_undone() {
     assert_eq!(reverted.out, format!("{preview}{result}"));
     cli(&world, "range --prefix app/").ok("app/a\t1\napp/b\t2\napp/same\t3\n");
     cli(&world, "get other").ok("6\n");
-    // Watchers of a key that was right already see no change.
+    // Watchers of a key that already had the old value see no change.
     cli(&world, "history app/same").ok("4\tput\tapp/same\t3\n");
 
     let again = cli(&world, "revert --prefix app/ --to 4");
@@ -352,11 +353,11 @@ fn a_small_deletion_warns_only_if_it_cannot_be_measured() {
     assert_eq!(ran.exits(0).out, "20\n");
 }
 
-/// A revert that is held up in its preview, because the test does not read its long output.
+/// A revert that is blocked in its preview, because the test does not read its long output.
 struct HeldRevert(Child);
 
 impl HeldRevert {
-    /// Deletes some keys by mistake, but not `app/same`, and starts to bring them back.
+    /// Deletes some keys by mistake, but not `app/same`, and starts a revert that restores them.
     fn start(world: &World) -> HeldRevert {
         fill(world, 100, 10_000);
         cli(world, "put app/same 1").exits(0);
@@ -365,9 +366,12 @@ impl HeldRevert {
         world.runtime.block_on(deletion.send()).unwrap();
 
         let line = format!("--timeout=30s revert --prefix app/ --to {good} --yes");
-        let mut command = world.command(&words(&line));
-        let command = command.stdout(Stdio::piped()).stderr(Stdio::piped());
-        let mut child = command.spawn().unwrap();
+        let mut child = world
+            .command(&words(&line))
+            .stdout(Stdio::piped())
+            .stderr(Stdio::piped())
+            .spawn()
+            .unwrap();
         child.stdout.as_mut().unwrap().read_exact(&mut [0]).unwrap();
         HeldRevert(child)
     }
@@ -385,7 +389,7 @@ fn revert_fails_if_a_key_changes_after_the_preview() {
     for (changes, reason) in [
         (&["put app/00007 x"][..], r#""app/00007" was created"#),
         (&["put app/same 2"], r#""app/same" was changed"#),
-        // These leave no trace in the current keys.
+        // These changes leave no trace in the current keys.
         (&["delete app/same"], r#""app/same" was deleted"#),
         (&["put app/x 1", "delete app/x"], r#""app/x" was created"#),
     ] {
@@ -458,7 +462,7 @@ fn a_large_revert_says_that_it_is_not_atomic_and_can_be_continued() {
     delete_all(&world);
     let line = format!("revert --prefix app/ --to {good} --yes");
 
-    // The check of the rights and the first transaction succeed.
+    // The permission check and the first transaction succeed.
     world.cluster.fault([Fault::Nothing; 2]);
     world
         .cluster

@@ -1,4 +1,4 @@
-//! `raft-cli` with a program that replicates its own state, as three processes.
+//! `raft-cli` with an application that replicates its own state machine, in three processes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{BufRead, BufReader, Write};
@@ -33,7 +33,7 @@ impl State for Numbers {
 /// number that it reads, and prints it when it was applied. After an empty line, it prints all
 /// numbers.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn process() {
+async fn helper_process_runs_a_node() {
     let Ok(config) = std::env::var("RAFT_TEST_NODE") else {
         return;
     };
@@ -48,8 +48,10 @@ async fn process() {
         "" => NodeConfig::joining(id, dir, listen),
         _ => NodeConfig::new(id, dir, initial.map(|(id, at)| (id.parse().unwrap(), at))),
     };
-    let numbers = Replicated::<Numbers>::start(config);
-    let numbers = numbers.await.unwrap().timeout(Duration::from_secs(60));
+    let numbers = Replicated::<Numbers>::start(config)
+        .await
+        .unwrap()
+        .timeout(Duration::from_secs(60));
     let (sender, mut lines) = tokio::sync::mpsc::unbounded_channel();
     thread::spawn(move || {
         for line in std::io::stdin().lines() {
@@ -59,10 +61,12 @@ async fn process() {
     while let Some(line) = lines.recv().await {
         let numbers = numbers.clone();
         match line.parse() {
-            Ok(number) => drop(tokio::spawn(async move {
-                numbers.apply(number).await.unwrap();
-                println!("\n> {number}");
-            })),
+            Ok(number) => {
+                tokio::spawn(async move {
+                    numbers.apply(number).await.unwrap();
+                    println!("\n> {number}");
+                });
+            }
             Err(_) => {
                 let all = numbers.read(|numbers| format!("{:?}", numbers.0)).await;
                 println!("\n= {}", all.unwrap());
@@ -75,16 +79,16 @@ async fn process() {
 struct NodeProcess {
     process: Process,
     stdin: Arc<Mutex<ChildStdin>>,
-    /// Lines that it has printed.
+    /// The lines that the process has printed.
     printed: Arc<Mutex<Vec<String>>>,
-    /// Reads them until the process has ended.
+    /// The thread that collects the printed lines until the process has ended.
     reader: thread::JoinHandle<()>,
 }
 
 impl NodeProcess {
-    /// `cluster` is empty for a node that joins.
+    /// Starts the process. `cluster` is empty for a node that joins.
     fn start(id: u64, dir: &Path, listen: &str, cluster: &str) -> Self {
-        let test = "replicated::process";
+        let test = "custom_state_machine::helper_process_runs_a_node";
         let mut command = hermetic_command(std::env::current_exe().unwrap());
         command
             .args([test, "--exact", "--nocapture"])
@@ -120,7 +124,7 @@ impl NodeProcess {
         acknowledged(&self.printed)
     }
 
-    /// Sends a line. A process that was killed cannot take it.
+    /// Sends a line. Ignores the error if the process was killed.
     fn send(stdin: &Mutex<ChildStdin>, line: &str) {
         let _ = writeln!(stdin.lock().unwrap(), "{line}");
     }
@@ -167,7 +171,7 @@ fn cli(endpoints: &str, arguments: &[&str]) -> Ran {
     ran
 }
 
-/// Sends ever new numbers to all nodes, until it is told to stop.
+/// Starts a thread that sends unique numbers to all nodes until `stop` is set.
 fn load(nodes: &[&NodeProcess], stop: &Arc<AtomicBool>) -> thread::JoinHandle<()> {
     let nodes: Vec<_> = nodes.iter().map(|node| node.stdin.clone()).collect();
     let stop = stop.clone();
@@ -226,7 +230,7 @@ fn a_dead_leader_is_replaced_under_load_and_nothing_is_lost_or_repeated() {
     stop.store(true, Ordering::Relaxed);
     loading.join().unwrap();
 
-    // Wait for the last answers, which come within a moment.
+    // Wait for the last acknowledgements, which come within a moment.
     let mut last = 0;
     wait_until("all commands are answered", || {
         thread::sleep(Duration::from_secs(1));
@@ -244,7 +248,8 @@ fn a_dead_leader_is_replaced_under_load_and_nothing_is_lost_or_repeated() {
     check_commands_of_operators(&endpoints, &id, &dir("backup.snap"));
 }
 
-/// `id` is a voter that does not lead.
+/// Checks the divergence check, a leadership transfer and a backup. `id` is a voter that does not
+/// lead.
 fn check_commands_of_operators(endpoints: &str, id: &str, backup: &Path) {
     assert_equal_states(&["--endpoints", endpoints]);
     let moved = cli(endpoints, &["leader", "move", id]).json();

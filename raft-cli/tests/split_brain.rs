@@ -1,4 +1,4 @@
-//! Real nodes with two histories: what `health` and `status` say, and which node halts.
+//! Split brain among real nodes: `health` and `status` report it, and the forked node halts.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -18,7 +18,7 @@ use xtask_fixtures::free_ports::addresses;
 use crate::common::{Ran, WAIT_TIMEOUT, alone, wait_until, words};
 use crate::replicated::Numbers;
 
-/// The directories and addresses of some nodes.
+/// The data directories and addresses of up to four nodes.
 struct Site {
     home: TempDir,
     addresses: BTreeMap<u64, String>,
@@ -64,7 +64,8 @@ impl Site {
         self.cli(&[1], "leader move 2").exits(0);
     }
 
-    /// Both commands must fail. On a busy machine, a node may answer too late for one attempt.
+    /// Asserts that `health` and `status` fail with this message. Retries, because a node may
+    /// respond too late on a busy machine.
     fn assert_split_brain(&self, endpoints: &[u64], evidence: &str) {
         for command in ["health", "status"] {
             wait_until(evidence, || {
@@ -138,7 +139,7 @@ async fn a_sole_voter_that_was_rolled_back_is_reported_until_it_halts() {
     stop_store(first).await;
     copy.roll_back();
 
-    // At another address, the leader does not reach it.
+    // Node 1 starts at another address, where the leader does not reach it.
     let mut hidden = site.sole_voter(1);
     hidden.listen.clone_from(&site.addresses[&4]);
     let first = start_store(hidden.clone()).await;

@@ -118,7 +118,7 @@ fn an_operator_replaces_a_dead_node_and_saves_a_backup() {
 
 /// Not a test: the command of `--tunnel` runs the test harness with only this function.
 #[tokio::test]
-async fn relay() {
+async fn helper_process_relays_the_tunnel() {
     let Ok(address) = std::env::var("RAFT_TEST_RELAY_TO") else {
         return;
     };
@@ -158,8 +158,8 @@ fn a_tunnel_reaches_a_node_without_a_port() {
     let db = runtime.block_on(start_on_socket(config));
     runtime.block_on(fill(&db));
 
-    // What the harness prints must not get into the tunnel.
-    let script = r#"RAFT_TEST_RELAY_TO="$1" exec "$0" sqlite::relay --exact > /dev/null"#;
+    // The test harness's own output must not get into the tunnel.
+    let script = r#"RAFT_TEST_RELAY_TO="$1" exec "$0" sqlite::helper_process_relays_the_tunnel --exact > /dev/null"#;
     let harness = std::env::current_exe().unwrap();
     let tunnel = shell_words::join(["sh", "-c", script, harness.to_str().unwrap()]);
     let options = ["--tunnel", &tunnel, "--endpoints", &socket];

@@ -65,7 +65,7 @@ fn status_shows_members_that_do_not_answer() {
     );
 }
 
-/// A node that is disconnected from the others may still answer clients.
+/// A node that is disconnected from the others may still serve clients.
 #[test]
 fn health_uses_the_connections_of_the_leader() {
     let world = World::new(3);
@@ -125,7 +125,7 @@ fn check_needs_two_answers() {
     alone.exits(6).says_first("error: only node 1 answered");
 }
 
-/// The silent member uses up its time limit, and there must be time left for the read.
+/// The silent member uses up its timeout, and there must be time left for the read.
 #[test]
 #[ignore = "runs alone; use cargo xtask test"]
 fn health_works_with_a_silent_member() {

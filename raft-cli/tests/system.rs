@@ -1,4 +1,4 @@
-//! Pipes, devices, signals, and process 1 of a container.
+//! `raft-cli` with blocked pipes, signals and as PID 1, and backups and scrubbing on a real node.
 
 use std::fs::File;
 use std::io::{BufRead, BufReader};

@@ -1,4 +1,4 @@
-//! Questions and completion, at a terminal that `script` of util-linux provides.
+//! Confirmation prompts and completion, at a terminal that `script` of util-linux provides.
 #![cfg(target_os = "linux")]
 
 use std::io::Write;
@@ -14,9 +14,9 @@ use crate::past::fill;
 /// A `raft-cli` at a terminal.
 struct Terminal {
     process: Process,
-    /// Has the file `screen`, and the history of the shell.
+    /// The directory with the file `screen` and the shell's history.
     home: TempDir,
-    /// How much of the screen the test has seen.
+    /// The offset in `screen` up to which the test has matched text.
     seen: usize,
 }
 
@@ -50,7 +50,7 @@ impl Terminal {
         }
     }
 
-    /// Waits until the text appears after the one that the test has last seen.
+    /// Waits until the text appears after the previously matched text.
     fn shows(&mut self, text: &str) -> &mut Terminal {
         wait_until(&format!("the terminal shows {text:?}"), || {
             let screen = std::fs::read_to_string(self.home.path().join("screen")).unwrap();
@@ -76,7 +76,7 @@ impl Terminal {
 #[ignore = "needs script"]
 fn deleting_a_prefix_needs_a_yes() {
     let world = world();
-    // The question must appear although the output does not.
+    // The confirmation prompt must appear although standard output is redirected.
     let delete = "delete --prefix app/ > /dev/null";
     for (answer, status, left) in [("\r", 1, "3\n"), ("y\r", 0, "1\n")] {
         let mut terminal = Terminal::start(&world, delete);

@@ -9,7 +9,8 @@ use xtask_process::hermetic_command;
 
 use crate::common::{SHORT_TIMEOUT, World, alone, command, in_parallel, run, words};
 
-/// Much longer than the time limit on the command line, and much shorter than RAFT_TIMEOUT.
+/// The longest time that a command may take: much longer than its `--timeout`, and much shorter
+/// than its `RAFT_TIMEOUT`.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 #[test]

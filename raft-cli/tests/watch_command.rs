@@ -1,4 +1,4 @@
-//! `watch -- COMMAND`.
+//! `watch -- COMMAND`, which runs a command for each change.
 #![cfg(unix)]
 
 use std::process::Stdio;
@@ -11,7 +11,7 @@ use crate::common::{Ran, World, command, run, words};
 /// Runs a script for the changes under `a`, from the first one on.
 fn watch(world: &World, count: &str, script: &str) -> Ran {
     let mut watch = command();
-    // Not in a variable, which the script would inherit.
+    // Pass the endpoints as an option. The script would inherit an environment variable anyway.
     watch.args(["--endpoints", &world.endpoints()]);
     watch.args(words("watch --prefix a --rev 1 --count"));
     watch.args([count, "--", "sh", "-c", script]);

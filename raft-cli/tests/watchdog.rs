@@ -19,7 +19,7 @@ use xtask_process::{Process, Signal};
 
 use crate::common::{WAIT_TIMEOUT, command, wait_until};
 
-/// Longer than any test, in milliseconds.
+/// A delay that is longer than any test, in milliseconds.
 const LATER: u64 = 600_000;
 /// Whether the command gets SIGTERM before SIGKILL when the holder is gone.
 const WITH_GRACE_PERIOD: &str = "with-grace-period";
@@ -107,8 +107,9 @@ impl Watchdog {
     /// Waits until the command has started. Returns its process group.
     fn group(&mut self) -> Pid {
         let report = self.report();
-        let id = report["Started"].as_i64();
-        let id = id.unwrap_or_else(|| panic!("{report}"));
+        let id = report["Started"]
+            .as_i64()
+            .unwrap_or_else(|| panic!("{report}"));
         Pid::from_raw(id.try_into().unwrap()).unwrap()
     }
 
@@ -136,8 +137,8 @@ fn deadlines_at(terminate: u64, kill: u64) -> String {
 }
 
 /// The last message of a watchdog whose process group is gone.
-fn ended(how: &str, number: i32, cause: &str) -> Value {
-    json!({ "Ended": { "status": { how: number }, "cause": cause, "gone": true } })
+fn ended(status_kind: &str, number: i32, cause: &str) -> Value {
+    json!({ "Ended": { "status": { status_kind: number }, "cause": cause, "gone": true } })
 }
 
 fn is_gone(group: Pid) -> bool {
@@ -148,7 +149,7 @@ fn lines(path: &Path) -> usize {
     std::fs::read_to_string(path).map_or(0, |text| text.lines().count())
 }
 
-/// Ignores SIGTERM, and writes a line every 10 ms.
+/// A script that ignores SIGTERM, and writes a line every 10 ms.
 const STUBBORN: &str = "trap '' TERM; while :; do echo x >> ticks; sleep 0.01; done";
 
 #[test]
@@ -249,7 +250,7 @@ fn the_command_ends_with_the_holder() {
     }
 }
 
-/// The holder ran under another lock, and was killed when that was about to end.
+/// The holder ran under another lock, and was killed when that lock was about to expire.
 #[test]
 fn a_nested_command_is_killed_at_once_with_its_holder() {
     let script = "trap 'echo > asked; sleep 1000' TERM; echo > ready; while :; do sleep 0.01; done";

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 enum Input {
     Peer(Envelope),
-    /// A command, and a channel for its outcome. It closes if this node is not the leader.
+    /// A command, and a channel for its outcome. The channel closes on a node that does not lead.
     Propose(&'static str, Sender<Outcome>),
     Stop,
 }
@@ -39,7 +39,9 @@ fn run(node: u64, inbox: &Receiver<Input>, peers: &Peers) -> Vec<Payload> {
     let mut tick_at = Instant::now();
     loop {
         match inbox.recv_timeout(tick_at.saturating_duration_since(Instant::now())) {
-            Ok(Input::Peer(envelope)) => drop(raft.receive(envelope)),
+            Ok(Input::Peer(envelope)) => {
+                let _ = raft.receive(envelope); // A rejected envelope changes nothing.
+            }
             Ok(Input::Propose(command, answer)) => {
                 if let Ok(ids) = raft.propose(vec![command.into()]) {
                     waiting.insert(ids.first, answer);
@@ -54,7 +56,9 @@ fn run(node: u64, inbox: &Receiver<Input>, peers: &Peers) -> Vec<Payload> {
         }
         while let Some(effect) = raft.next_effect() {
             match effect {
-                Effect::Send(sent) => drop(peers[&sent.to.node].send(Input::Peer(sent))),
+                Effect::Send(envelope) => {
+                    let _ = peers[&envelope.to.node].send(Input::Peer(envelope)); // May be lost.
+                }
                 Effect::Persist(job) => {
                     // With a real disk, write `job.hard_state` too, all or nothing, and sync.
                     log.retain(|entry| job.truncate_from.is_none_or(|from| entry.id.index < from));
@@ -73,7 +77,7 @@ fn run(node: u64, inbox: &Receiver<Input>, peers: &Peers) -> Vec<Payload> {
                 Effect::Outcome(id, outcome) => {
                     let _ = waiting.remove(&id).map(|answer| answer.send(outcome));
                 }
-                Effect::Event(_) => {} // Log it.
+                Effect::Event(_) => {} // A real driver logs the event.
                 other => unreachable!("no reads and no snapshots here: {other:?}"),
             }
         }

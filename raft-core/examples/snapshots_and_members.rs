@@ -20,7 +20,7 @@ struct Node {
 }
 
 impl Node {
-    /// Does everything that the node asks for.
+    /// Carries out all pending effects of the node.
     fn drain(&mut self, network: &mut VecDeque<Parcel>) {
         while let Some(effect) = self.raft.next_effect() {
             self.run(effect, network)
@@ -50,7 +50,7 @@ impl Node {
             }
             Effect::FetchLog(job) => raft.fetched(job.id, disk.fetch(&job)?),
             Effect::TakeSnapshot(snapshot) => {
-                disk.save_snapshot(&snapshot, state)?; // May take long.
+                disk.save_snapshot(&snapshot, state)?; // Saving may take long.
                 raft.snapshot_taken(snapshot.last)?;
             }
             Effect::SendSnapshot(envelope) => {
@@ -68,7 +68,7 @@ impl Node {
                 raft.snapshot_installed(snapshot.last)?;
             }
             Effect::CompactLog { up_to } => disk.compact(up_to)?,
-            Effect::Outcome(..) | Effect::Event(_) => {} // Answer the client, or log it.
+            Effect::Outcome(..) | Effect::Event(_) => {} // Reply to the client, or log the event.
             other => unreachable!("{other:?}: nobody reads"),
         }
         Ok(())
@@ -146,7 +146,7 @@ impl World {
 
     fn change(&mut self, step: ChangeStep) {
         let raft = &mut self.leader().raft;
-        let seen = raft.status().membership_at; // Refused if it has changed since.
+        let seen = raft.status().membership_at; // The change is rejected if this is stale.
         raft.change_membership(MembershipChange::of(step), seen)
             .expect("one change at a time");
         self.run(200);
@@ -186,7 +186,7 @@ pub(crate) fn main() {
         MemberRole::Promotable,
     ));
     let n4 = world.nodes[&NodeId(4)].raft.status();
-    assert_eq!(n4.member_role, Some(MemberRole::Voter)); // It has caught up.
+    assert_eq!(n4.member_role, Some(MemberRole::Voter)); // Node 4 has caught up.
 
     // Remove a follower. It learns that it was removed.
     let leads = world.leader().raft.status().identity.member;

@@ -45,10 +45,13 @@ fn run(node: u64, disk: &Mutex<MemoryStorage>, inbox: &Receiver<Input>, network:
     let mut waiting: BTreeMap<ProposalId, Sender<LogId>> = BTreeMap::new();
     loop {
         match inbox.recv_timeout(Duration::from_millis(2)) {
-            Ok(Input::Peer(envelope)) => drop(raft.receive(envelope)),
+            Ok(Input::Peer(envelope)) => {
+                let _ = raft.receive(envelope); // A rejected envelope changes nothing.
+            }
             Ok(Input::Propose(text, answer)) => {
+                // A rejection closes the channel, and the client tries another node.
                 if let Ok(ids) = raft.propose(vec![text.into()]) {
-                    waiting.insert(ids.first, answer); // Otherwise the sender is dropped, and the caller tries another node.
+                    waiting.insert(ids.first, answer);
                 }
             }
             Ok(Input::Die) => return,
@@ -79,7 +82,9 @@ fn run(node: u64, disk: &Mutex<MemoryStorage>, inbox: &Receiver<Input>, network:
                 Effect::Outcome(id, Outcome::Committed(at)) => {
                     waiting.remove(&id).map(|answer| answer.send(at));
                 }
-                Effect::Outcome(id, Outcome::Unknown) => drop(waiting.remove(&id)),
+                Effect::Outcome(id, Outcome::Unknown) => {
+                    waiting.remove(&id);
+                }
                 Effect::Event(event) => println!("n{node} {event:?}"),
                 other => unreachable!("{other:?}: nobody reads here, and no snapshots are taken"),
             }

@@ -1,7 +1,7 @@
-//! The tests of the core, in one program, so that the harness is compiled only once.
+//! The tests of the core, in one binary, so that the harness is compiled only once.
 //!
 //! `cargo test --test raft-core golden::` runs the tests of one file. Tests that measure the
-//! whole process, or run differently, are programs of their own. `Cargo.toml` lists them.
+//! whole process, or run differently, are binaries of their own. `Cargo.toml` lists them.
 #![allow(
     clippy::unwrap_used,
     clippy::indexing_slicing,

@@ -1,4 +1,4 @@
-//! A new cluster that starts with an existing state, such as a backup.
+//! `Raft::bootstrap_from`: a new cluster starts from an existing snapshot, such as a backup.
 
 use crate::harness::{identity, member, membership, short_timeouts};
 use bytes::Bytes;
@@ -97,8 +97,7 @@ fn what_the_first_job_leaves_on_the_disk_can_be_recovered_from() {
         boot: Boot(2),
         ..identity(2)
     };
-    let recovered = Raft::recover(short_timeouts(1), restarted, stored, BEGINNING);
-    let recovered = recovered.unwrap();
+    let recovered = Raft::recover(short_timeouts(1), restarted, stored, BEGINNING).unwrap();
     assert_eq!(recovered.commit(), BEGINNING.index);
     assert_eq!(recovered.status().membership, membership(1..=3));
 }

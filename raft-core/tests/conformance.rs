@@ -77,7 +77,7 @@ impl Storage for Engine<'_> {
             Some(LoadsWithoutPayloads) => log
                 .iter_mut()
                 .skip(1)
-                .for_each(|it| it.payload = Payload::Noop),
+                .for_each(|entry| entry.payload = Payload::Noop),
             Some(SortsIndexesAsText) => log.sort_by_key(|entry| entry.id.index.to_string()),
             _ => {}
         }
@@ -141,7 +141,10 @@ impl Storage for Engine<'_> {
             return Ok(Vec::new());
         }
         let to = job.to.plus((self.mistake == Some(FetchesTooFar)).into());
-        Ok(log.range(job.from..=to).map(|(_, it)| it.clone()).collect())
+        Ok(log
+            .range(job.from..=to)
+            .map(|(_, entry)| entry.clone())
+            .collect())
     }
 
     fn compact(&mut self, up_to: LogId) -> Result<(), RecoverError> {

@@ -1,5 +1,5 @@
-//! Contradictory envelopes, and events at bad moments. Each test is for a former bug that
-//! the random attack in `hostile.rs` had not found.
+//! Regression tests with contradictory envelopes and badly timed inputs. Each test is for a former
+//! bug that the random attack in `hostile.rs` had not found.
 
 use crate::harness::{envelope, identity, member, membership, request, short_timeouts};
 use bytes::Bytes;
@@ -58,7 +58,7 @@ fn leader_alone() -> Raft {
     raft
 }
 
-/// A leader sends a snapshot that contradicts its own appends. This must not cause a panic.
+/// A leader sends a snapshot that contradicts its own `AppendEntries`. This must not cause a panic.
 #[test]
 fn a_snapshot_inside_what_was_verified() {
     let mut raft = Raft::bootstrap(short_timeouts(1), identity(1), membership([1, 2, 3])).unwrap();
@@ -113,7 +113,7 @@ fn catching_up_is_not_inherited() {
         "n4 has all of it"
     );
     assert!(!status.membership_committed);
-    // In one batch of inputs, the disk answers and node 4 is replaced.
+    // In one batch of inputs, the write completes and node 4 is replaced.
     raft.persisted(held.unwrap()).unwrap();
     let at = raft.status().membership_at;
     let steps = vec![ChangeStep::Remove(member(4)), promotable(40)];
@@ -127,7 +127,7 @@ fn catching_up_is_not_inherited() {
     assert_eq!(raft.role(), RoleName::Leader);
 }
 
-/// Members request read indexes while the leader's state machine hangs. Answered requests must not
+/// Members request read indexes while the leader's state machine hangs. Served requests must not
 /// use memory.
 #[test]
 fn rounds_for_others_do_not_pile_up() {

@@ -1,4 +1,4 @@
-//! The feature `serde`, with postcard, and the text of a member id.
+//! Tests the serde encodings of the core's types, and the text form of a member id.
 
 use bytes::Bytes;
 use postcard::{from_bytes, to_stdvec};
@@ -245,7 +245,7 @@ fn a_member_id_is_parsed_as_it_is_printed() {
 
 proptest! {
     #[test]
-    fn every_message_is_decoded_as_it_was(bytes in prop::collection::vec(any::<u8>(), 0..400)) {
+    fn every_message_round_trips(bytes in prop::collection::vec(any::<u8>(), 0..400)) {
         for input in attack::decode(&bytes) {
             let Input::Hear(_, _, message) = input else { continue };
 
@@ -258,7 +258,7 @@ proptest! {
     }
 
     #[test]
-    fn damaged_bytes_cause_no_panic(changes in prop::collection::vec(any::<(usize, u8)>(), 1..4)) {
+    fn corrupt_envelope_bytes_cause_no_panic(changes in prop::collection::vec(any::<(usize, u8)>(), 1..4)) {
         let mut bytes = to_stdvec(&append()).unwrap();
         for (at, byte) in changes {
             let at = at % bytes.len();

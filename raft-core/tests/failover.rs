@@ -41,7 +41,7 @@ fn ticks_without_leader(seed: u64, nodes: u64, unequal: bool, notice: Notice) ->
     }
     network.cluster.crash(leader, 0);
     let died_at = network.now;
-    // What the leader sent last arrives before its connections end.
+    // The last messages of the leader arrive before its connections end.
     network.step();
     if let Notice::Disconnect = notice {
         let heartbeat = network.cluster.config.heartbeat_ticks;
@@ -56,7 +56,7 @@ fn ticks_without_leader(seed: u64, nodes: u64, unequal: bool, notice: Notice) ->
     network.now - died_at
 }
 
-/// The longest time of many runs.
+/// The longest failover time of 30 runs, in ticks.
 fn longest(nodes: u64, unequal: bool, notice: Notice) -> u64 {
     let run = |seed| ticks_without_leader(seed, nodes, unequal, notice);
     let mut ticks: Vec<u64> = (0..30).map(run).collect();
@@ -73,7 +73,7 @@ fn longest(nodes: u64, unequal: bool, notice: Notice) -> u64 {
     percentile(100)
 }
 
-/// The first node to campaign is refused by those that heard the leader a moment ago. If only that
+/// The first node to campaign is rejected by those that heard the leader a moment ago. If only that
 /// node has the log to win, it must not wait for another election timeout.
 #[test]
 #[ignore = "slow; use cargo xtask test"]

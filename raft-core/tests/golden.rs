@@ -28,7 +28,7 @@
 //! | `isolate N`, `disconnect FROM TO`, `heal` | disconnect N, or one direction of a link; reconnect all |
 //! | `hold N`, `save N [COUNT]` | delay the disk writes of N; complete the oldest ones, or all and end the delay |
 //! | `crash N [kept=COUNT]`, `restart N` | stop N, after the first COUNT delayed writes reached the disk; start it again |
-//! | `lose N after=INDEX [end=unknown]` | while N is down, damage destroys its entries after INDEX; with `end=unknown`, it has only its fallback |
+//! | `lose N after=INDEX [end=unknown]` | while N is down, corruption destroys its entries after INDEX; with `end=unknown`, it has only its fallback |
 //! | `copy N`, `roll-back N` | copy the disk of N; crash N, and start it from that copy |
 //! | `repair N from=M index=INDEX` | offer N this entry from the disk of M, or the snapshot that covers it |
 //! | `disk-full N`, `has-space N` | the disk of N has no space for commands; it has space again |
@@ -38,7 +38,7 @@
 //! | `slow N`, `snapshot-work N [fails=yes]` | delay the snapshot work of N; take or install one snapshot, or fail to take it |
 //! | `request-snapshot N` | ask N for a snapshot before its next snapshot point |
 //! | `snapshot-interval N TIMES` | multiply the snapshot interval of N by TIMES |
-//! | `damaged N`, `log-damaged N INDEX` | report that the newest snapshot file of N is damaged, or its log up to INDEX |
+//! | `damaged N`, `log-damaged N INDEX` | report that the newest snapshot file of N is corrupt, or its log up to INDEX |
 //! | `join N [INCARNATION]` | start a new, empty node |
 //! | `wipe N INCARNATION` | N loses its disk and returns empty, as a new member |
 //! | `change N STEP… [at=ID]` | let N change the membership, if it is still the one in entry ID |
@@ -55,11 +55,11 @@
 //! | --- | --- |
 //! | `T=`, `H=`, `stall=` | election timeout, heartbeat interval, and time until a disk counts as stalled, in ticks |
 //! | `snapshots=ENTRIES/TAIL/BYTES/TAIL-BYTES` | take a snapshot after this many entries or bytes, and keep at most this much of the log before it; BYTES and TAIL-BYTES are optional |
-//! | `batch=`, `tail=`, `window=`, `uncommitted=` | limits in bytes: one append, entries in memory, entries in flight to a peer, uncommitted proposals |
+//! | `batch=`, `tail=`, `window=`, `uncommitted=` | limits in bytes: one `AppendEntries`, entries in memory, entries in flight to a peer, uncommitted proposals |
 //! | `machine=memory` | the state machines are in memory, so they do not wait for the disk |
 //! | `survey=` | the survey timeout in ticks; without it, a restart needs no survey, so that a script shows one rule |
 //! | `forks=yes` | the script causes a second history, so nodes are not compared with each other |
-//! | `inflight=` | how many appends may be in flight to a peer |
+//! | `inflight=` | how many `AppendEntries` messages may be in flight to a peer |
 //!
 //! ## Steps of a membership change
 //!
@@ -80,7 +80,7 @@
 //!
 //! - `prev`, `last`, `hint`, `commit` and `match_index` default to 0, `boot` and `id` to 1.
 //! - `incarnation` is decimal and defaults to the number of the sender.
-//! - `granted=no` refuses a vote. `transfer=yes` marks a vote request as part of a leadership
+//! - `granted=no` rejects a vote. `transfer=yes` marks a `RequestVote` as part of a leadership
 //!   transfer.
 //! - `cluster=other` makes the sender a node of another cluster.
 //! - `overheard=yes` passes the message to `Raft::overhear` instead of `Raft::receive`.
@@ -679,7 +679,8 @@ impl Script {
         Ok(output)
     }
 
-    /// Compares values. Updating the scripts does not change these lines.
+    /// Runs the command `expect`, which compares values of a node. Updating the scripts does not
+    /// change these lines.
     fn expect(&mut self, command: &Command) -> Res<String> {
         let mut args = command.consume_args();
         let id = node_arg(&mut args)?;

@@ -1,5 +1,5 @@
 //! No sequence of inputs makes the core panic, in any role (F-P20, F-N4). The inputs include
-//! arbitrary envelopes, wrong and late answers of the driver, and crashes. The same inputs always
+//! arbitrary envelopes, wrong and late results from the driver, and crashes. The same inputs always
 //! have the same effects.
 //!
 //! `attack/mod.rs` describes the checks, which the fuzzer uses too.
@@ -39,7 +39,7 @@ const MARKS: [Mark; 13] = [
     Mark::Rejected,
 ];
 
-/// What no run has reached.
+/// The milestones that no run has reached.
 fn missing(reached: &BTreeSet<Mark>) -> Vec<Mark> {
     let not_there = |mark: &Mark| !reached.contains(mark);
     MARKS.into_iter().filter(not_there).collect()
@@ -50,7 +50,7 @@ proptest! {
 
     #[test]
     #[ignore = "slow; use cargo xtask test"]
-    fn nothing_panics_and_all_is_repeatable(inputs in inputs()) {
+    fn arbitrary_inputs_cause_no_panic_and_are_deterministic(inputs in inputs()) {
         prop_assert_eq!(run(&inputs), run(&inputs));
     }
 
@@ -58,7 +58,7 @@ proptest! {
     /// the vote of the third one is enough (F-M7).
     #[test]
     #[ignore = "slow; use cargo xtask test"]
-    fn one_voter_cannot_remove_a_node(lies in prop::collection::vec((log_id(), 0u32..4), 1..60)) {
+    fn false_removal_notices_from_one_voter_are_ignored(lies in prop::collection::vec((log_id(), 0u32..4), 1..60)) {
         let id = request(1);
         let mut inputs = vec![Input::Drain(usize::MAX), Input::Persist(usize::MAX)];
         for (at, ticks) in lies {
@@ -88,7 +88,7 @@ fn removed() -> Vec<Input> {
     let id = request(1);
     let at = LogId::new(5, 1);
     let says = |voter| Input::Hear(voter, 0, Message::NotAMember { id, at });
-    // They answer its requests for votes.
+    // The voters respond to the node's requests for votes.
     let mut inputs = vec![Input::Drain(usize::MAX), Input::Persist(usize::MAX)];
     inputs.extend([3; 6].map(Input::Tick));
     inputs.extend([says(2), says(3)]);

@@ -7,7 +7,7 @@
 use crate::harness::{Cluster, short_timeouts};
 use raft_core::Outcome;
 
-/// Five nodes, and the links between them: first those in both directions, then those in one.
+/// The working links between five nodes: two-way links, and one-way links.
 struct Network {
     name: &'static str,
     both: &'static [(u64, u64)],

@@ -1,7 +1,8 @@
-//! Properties over many histories and logs, compared with simple definitions.
+//! Property tests: a leader repairs any follower log, and duplicates of old messages change
+//! nothing.
 //!
 //! Majorities and the search in a single log are tested next to their code. `tests/tables` tests
-//! votes and appends for all small logs.
+//! `RequestVote` and `AppendEntries` for all small logs.
 
 use crate::harness::{Cluster, short_timeouts};
 use crate::tables::{logs, terms_on_disk};
@@ -30,7 +31,7 @@ fn terms_of(log: &[u64]) -> usize {
 
 /// Repairs the follower's log. The leader must find the last common entry, without probing before
 /// it, and with no more probes than there are terms (paper §5.3).
-fn repairs(leader: &[u64], follower: &[u64]) {
+fn assert_log_is_repaired(leader: &[u64], follower: &[u64]) {
     let logs = [leader.to_vec(), follower.to_vec(), leader.to_vec()];
     let term = 9;
     let mut cluster = Cluster::scripted(short_timeouts(7), &logs, &[term; 3]);
@@ -85,7 +86,7 @@ fn every_small_log_is_repaired() {
     let mut pairs = 0;
     for leader in &logs {
         for follower in logs.iter().filter(|log| may_coexist(leader, log)) {
-            repairs(leader, follower);
+            assert_log_is_repaired(leader, follower);
             pairs += 1;
         }
     }
@@ -103,7 +104,7 @@ fn log() -> impl Strategy<Value = Vec<u64>> {
 
 /// The state that an old message must not change.
 #[derive(Debug, PartialEq)]
-struct Lasting {
+struct StableState {
     hard_state: HardState,
     log: Vec<LogId>,
     term: u64,
@@ -117,10 +118,10 @@ struct Lasting {
     match_index: Vec<Index>,
 }
 
-fn lasting(cluster: &Cluster, id: u64) -> Lasting {
+fn stable_state(cluster: &Cluster, id: u64) -> StableState {
     let node = &cluster.nodes[&id];
     let status = node.raft.as_ref().unwrap().status();
-    Lasting {
+    StableState {
         hard_state: node.disk.hard_state,
         log: node.disk.log.iter().map(|entry| entry.id).collect(),
         term: status.term.0,
@@ -135,9 +136,9 @@ fn lasting(cluster: &Cluster, id: u64) -> Lasting {
     }
 }
 
-/// Something that happens before the old messages are repeated.
+/// An operation that runs before the old messages are repeated.
 #[derive(Clone, Copy, Debug)]
-enum Deed {
+enum Op {
     Ticks(u64, u32),
     Propose(u64),
     Read(u64),
@@ -147,15 +148,15 @@ enum Deed {
     Restart(u64),
 }
 
-fn deed() -> impl Strategy<Value = Deed> {
+fn op() -> impl Strategy<Value = Op> {
     let id = || 1u64..4;
     prop_oneof![
-        4 => (id(), 1u32..12).prop_map(|(id, ticks)| Deed::Ticks(id, ticks)),
-        3 => id().prop_map(Deed::Propose),
-        1 => id().prop_map(Deed::Read),
-        1 => id().prop_map(Deed::Transfer),
-        5 => (1usize..30).prop_map(Deed::Deliver),
-        1 => id().prop_map(Deed::Restart),
+        4 => (id(), 1u32..12).prop_map(|(id, ticks)| Op::Ticks(id, ticks)),
+        3 => id().prop_map(Op::Propose),
+        1 => id().prop_map(Op::Read),
+        1 => id().prop_map(Op::Transfer),
+        5 => (1usize..30).prop_map(Op::Deliver),
+        1 => id().prop_map(Op::Restart),
     ]
 }
 
@@ -170,26 +171,30 @@ fn deliver_one(cluster: &mut Cluster, old: &mut Vec<Envelope>) -> bool {
 }
 
 /// Runs a history. Returns an idle cluster with a leader, and all messages that were sent.
-fn history(seed: u64, deeds: &[Deed]) -> (Cluster, Vec<Envelope>) {
+fn history(seed: u64, ops: &[Op]) -> (Cluster, Vec<Envelope>) {
     let mut cluster = Cluster::founded(short_timeouts(seed), 3);
     let mut old = Vec::new();
-    for (number, &deed) in deeds.iter().enumerate() {
-        match deed {
-            Deed::Ticks(id, ticks) => (0..ticks).for_each(|_| cluster.tick(id, 1)),
-            Deed::Propose(id) => drop(cluster.propose(id, &[&number.to_string()])),
-            Deed::Read(id) => drop(cluster.read(id)),
-            Deed::Transfer(to) => {
+    for (number, &op) in ops.iter().enumerate() {
+        match op {
+            Op::Ticks(id, ticks) => (0..ticks).for_each(|_| cluster.tick(id, 1)),
+            Op::Propose(id) => {
+                let _ = cluster.propose(id, &[&number.to_string()]);
+            }
+            Op::Read(id) => {
+                let _ = cluster.read(id);
+            }
+            Op::Transfer(to) => {
                 if let Some(leader) = cluster.leader() {
                     let _ = cluster.transfer(leader, Some(to));
                 }
             }
-            Deed::Deliver(count) => {
+            Op::Deliver(count) => {
                 for _ in 0..count {
                     deliver_one(&mut cluster, &mut old);
                 }
                 old.extend(cluster.net.pop_front());
             }
-            Deed::Restart(id) => {
+            Op::Restart(id) => {
                 cluster.crash(id, 0);
                 cluster.start(id);
             }
@@ -215,14 +220,14 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(64))]
 
     #[test]
-    fn any_log_is_repaired(leader in log(), follower in log(), front in 0usize..20) {
+    fn leader_repairs_any_generated_follower_log(leader in log(), follower in log(), front in 0usize..20) {
         // Two logs with an equal start and random ends.
         let front: Vec<u64> = leader.iter().copied().take(front).collect();
         let highest = front.last().copied().unwrap_or(0);
         let back = follower.into_iter().filter(|&term| term >= highest);
         let follower: Vec<u64> = front.iter().copied().chain(back).collect();
         prop_assume!(may_coexist(&leader, &follower));
-        repairs(&leader, &follower);
+        assert_log_is_repaired(&leader, &follower);
     }
 
     /// F-P7, F-P9, F-N2: an idle cluster receives all messages of its history again, twice. No
@@ -231,11 +236,11 @@ proptest! {
     /// that all nodes have, but that are not committed.
     #[test]
     #[ignore = "slow; use cargo xtask test"]
-    fn an_old_envelope_changes_nothing_that_counts(
-        seed in any::<u64>(), deeds in prop::collection::vec(deed(), 0..60),
+    fn duplicated_old_messages_change_no_state(
+        seed in any::<u64>(), ops in prop::collection::vec(op(), 0..60),
     ) {
-        let (mut cluster, mut old) = history(seed, &deeds);
-        say_again(&mut cluster, &old, true)?;
+        let (mut cluster, mut old) = history(seed, &ops);
+        assert_duplicates_change_nothing(&mut cluster, &old, true)?;
         let leader = cluster.leader().unwrap();
         for value in ["x", "y", "z"] {
             cluster.propose(leader, &[value]).unwrap();
@@ -245,14 +250,18 @@ proptest! {
             }
             cluster.net.clear();
         }
-        prop_assert!(lasting(&cluster, leader).commit < lasting(&cluster, leader).last.index);
-        say_again(&mut cluster, &old, false)?;
+        prop_assert!(stable_state(&cluster, leader).commit < stable_state(&cluster, leader).last.index);
+        assert_duplicates_change_nothing(&mut cluster, &old, false)?;
     }
 }
 
 /// Delivers each message twice. The responses are delivered too, or lost.
-fn say_again(cluster: &mut Cluster, old: &[Envelope], answered: bool) -> Result<(), TestCaseError> {
-    let before: Vec<Lasting> = (1..=3).map(|id| lasting(cluster, id)).collect();
+fn assert_duplicates_change_nothing(
+    cluster: &mut Cluster,
+    old: &[Envelope],
+    answered: bool,
+) -> Result<(), TestCaseError> {
+    let before: Vec<StableState> = (1..=3).map(|id| stable_state(cluster, id)).collect();
     for envelope in old.iter().flat_map(|envelope| [envelope, envelope]) {
         cluster.deliver(envelope.clone());
         if answered {
@@ -260,7 +269,7 @@ fn say_again(cluster: &mut Cluster, old: &[Envelope], answered: bool) -> Result<
         }
         cluster.net.clear();
         for (id, before) in (1..=3).zip(&before) {
-            let now = lasting(cluster, id);
+            let now = stable_state(cluster, id);
             prop_assert_eq!(&now, before, "n{} after {:?}", id, envelope);
         }
     }

@@ -30,7 +30,8 @@ impl Rng {
     }
 }
 
-/// How often each fault occurs. This is random too, so that some runs have only a few kinds.
+/// How often each fault occurs, in percent. The rates are random too, so that some runs have only a
+/// few kinds.
 #[derive(Default)]
 struct Faults {
     lose: u64,
@@ -43,7 +44,7 @@ struct Faults {
     change: u64,
     transfer: u64,
     full: u64,
-    /// Of the restarts.
+    /// The percentage of restarts that find a corrupt disk.
     damage: u64,
 }
 
@@ -330,7 +331,7 @@ fn read_on_full_disks(cluster: &mut Cluster) {
 }
 
 /// Ends the full disks, and lets clients connect to all nodes. The cluster must elect a leader,
-/// commit, answer a read, and end with equal logs.
+/// commit, serve a read, and end with equal logs.
 fn make_room(cluster: &mut Cluster) {
     for id in cluster.ids() {
         cluster.raft(id).storage_full(false);
@@ -343,7 +344,7 @@ fn make_room(cluster: &mut Cluster) {
     while !is_settled(cluster) {
         cluster.run(1);
         rounds += 1;
-        // Damage hits any number of nodes here, so no node may be left that can be elected.
+        // Corruption hits any number of nodes here, so no node may be left that can be elected.
         let has_claim = |node: &crate::harness::Node| node.disk.hard_state.claim.is_some();
         if rounds == 400 && cluster.leader().is_none() && cluster.nodes.values().any(has_claim) {
             return;
@@ -431,8 +432,8 @@ fn safety_at_every_step_and_progress_in_calm() {
     }
 }
 
-/// Node 1 restarts from old copies of its disk, among all other faults except damage and membership
-/// changes. No survey times out before the faults end, so nothing may be lost.
+/// Node 1 restarts from old copies of its disk, among all other faults except corruption and
+/// membership changes. No survey times out before the faults end, so nothing may be lost.
 fn run_with_rollbacks(seed: u64) -> u64 {
     const STEPS: u32 = 1500;
     let mut rng = Rng::new(seed);
@@ -496,7 +497,7 @@ fn a_rolled_back_node_loses_nothing() {
     );
 }
 
-/// Offers a damaged node entries of any disk, also of one as it was before damage.
+/// Offers a node that has lost entries those of any disk, also of a disk before its corruption.
 fn repair(cluster: &mut Cluster, rng: &mut Rng, id: u64) {
     if cluster.is_up(id) && cluster.raft(id).claim().is_some() && rng.chance(30) {
         let now = cluster.nodes.values().map(|node| &node.disk);

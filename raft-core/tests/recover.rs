@@ -94,24 +94,48 @@ fn only_a_state_machine_on_disk_may_be_ahead_of_the_snapshot() {
 fn wrong_inputs_are_rejected() {
     type Mistake = fn(&mut Restart);
     let mistakes: [(Mistake, &str); 15] = [
-        (|it| it.identity.cluster = ClusterId([99; 16]), "belongs to"),
-        (|it| it.identity.member = member(2), "belongs to"),
-        (|it| it.identity.member.incarnation.0 += 1, "belongs to"),
-        (|it| it.identity.boot = Boot(1), "raise it by one"),
-        (|it| it.identity.boot = Boot(u64::MAX), "raise it by one"),
-        (|it| it.hard_state = HardState::default(), "stored term 0"),
-        (|it| drop(it.log.remove(3)), "5@3 cannot follow 3@2"),
-        (|it| drop(it.log.drain(..4)), "5@3 cannot follow 3@2"),
-        (|it| it.log.swap(1, 2), "3@2 cannot follow 1@1"),
-        (|it| it.log.truncate(4), "beyond the log"),
-        (|it| it.log.clear(), "beyond the log"),
         (
-            |it| it.snapshot.as_mut().unwrap().membership = membership(1..=3),
+            |restart| restart.identity.cluster = ClusterId([99; 16]),
+            "belongs to",
+        ),
+        (|restart| restart.identity.member = member(2), "belongs to"),
+        (
+            |restart| restart.identity.member.incarnation.0 += 1,
+            "belongs to",
+        ),
+        (|restart| restart.identity.boot = Boot(1), "raise it by one"),
+        (
+            |restart| restart.identity.boot = Boot(u64::MAX),
+            "raise it by one",
+        ),
+        (
+            |restart| restart.hard_state = HardState::default(),
+            "stored term 0",
+        ),
+        (
+            |restart| drop(restart.log.remove(3)),
+            "5@3 cannot follow 3@2",
+        ),
+        (
+            |restart| drop(restart.log.drain(..4)),
+            "5@3 cannot follow 3@2",
+        ),
+        (|restart| restart.log.swap(1, 2), "3@2 cannot follow 1@1"),
+        (|restart| restart.log.truncate(4), "beyond the log"),
+        (|restart| restart.log.clear(), "beyond the log"),
+        (
+            |restart| restart.snapshot.as_mut().unwrap().membership = membership(1..=3),
             "does not fit",
         ),
-        (|it| it.applied = LogId::ZERO, "load the snapshot"),
-        (|it| it.applied = LogId::new(4, 3), "does not contain"),
-        (|it| it.applied = LogId::new(6, 3), "beyond the log"),
+        (|restart| restart.applied = LogId::ZERO, "load the snapshot"),
+        (
+            |restart| restart.applied = LogId::new(4, 3),
+            "does not contain",
+        ),
+        (
+            |restart| restart.applied = LogId::new(6, 3),
+            "beyond the log",
+        ),
     ];
 
     for (mistake, why) in mistakes {

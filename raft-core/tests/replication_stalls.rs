@@ -1,4 +1,4 @@
-//! The leader's heartbeats arrive, but its entries do not.
+//! Replication stalls: the leader's heartbeats arrive, but its entries do not.
 
 use raft_core::{ChangeStep, Config, Event, Message, NodeId};
 

@@ -9,7 +9,7 @@ use raft_core::{Config, Delays, ProcessorWait};
 
 const SECOND: u64 = 100;
 
-/// What a process measures if it is stopped for this share of the time.
+/// The CPU wait that a process measures if it is stopped for this share of the time.
 pub(crate) fn stopped_for(percent: u8) -> ProcessorWait {
     let time_percent = percent.min(90);
     ProcessorWait {
@@ -50,7 +50,7 @@ impl Machines {
         for _ in 0..seconds * SECOND {
             self.now += 1;
             if self.now * writes % SECOND < writes {
-                // It is refused during a transfer.
+                // The proposal is rejected during a transfer.
                 let _ = self.cluster.propose(self.leader, &["x"]);
             }
             for node in 1..=3 {
@@ -60,8 +60,8 @@ impl Machines {
         }
     }
 
-    /// Lets one tick pass, in which these nodes do not run. They still answer messages, which only
-    /// makes their leader notice more.
+    /// Lets one tick pass, in which these nodes do not run. They still respond to messages, which
+    /// only makes their leader notice more.
     fn step_with_pauses(&mut self, is_paused: [bool; 3]) {
         self.now += 1;
         for (at, is_paused) in is_paused.into_iter().enumerate() {
@@ -104,7 +104,7 @@ fn healthy(_: u64, _: u64) -> ProcessorWait {
     ProcessorWait::default()
 }
 
-/// The work of a leader exceeds the quota that all nodes have.
+/// The CPU wait of a node if all nodes have a CPU quota that only the leader's work exceeds.
 fn quota(node: u64, leader: u64) -> ProcessorWait {
     stopped_for(if node == leader { 90 } else { 0 })
 }

@@ -88,7 +88,7 @@ impl SlowNetwork {
 
 /// F-P17: node 3 returns to an idle cluster, whose new leader knows nothing about it. Its log must
 /// be repaired, with round trips that are shorter and longer than a heartbeat interval. So a
-/// conflict must count, whichever copy of the probe it answers.
+/// conflict must count, whichever copy of the probe it responds to.
 #[test]
 #[ignore = "slow; use cargo xtask test"]
 fn a_follower_is_repaired_whatever_the_round_trip() {
@@ -203,7 +203,7 @@ fn jobs(raft: &mut Raft) -> Vec<JobId> {
     jobs
 }
 
-/// Nobody else could lead.
+/// A single voter does not step down, because no other node could lead.
 #[test]
 fn the_only_voter_leads_even_if_its_disk_hangs() {
     let mut raft = leader_of_one(Config::new(3));
@@ -251,7 +251,7 @@ fn held_messages_are_bounded() {
 }
 
 /// F-O8: a restarted node replays a long log while new entries arrive. They must not fill the
-/// memory. The state machine is so slow that it never answers.
+/// memory. The state machine is so slow that it never completes a job.
 #[test]
 fn the_tail_is_bounded_while_a_node_replays() {
     let mut config = Config::new(7);
@@ -307,7 +307,7 @@ fn the_tail_is_bounded_while_a_node_replays() {
     }
 }
 
-/// F-O8: followers can commit entries without the leader's disk. The leader must refuse commands
+/// F-O8: followers can commit entries without the leader's disk. The leader must reject commands
 /// before too many entries wait for its disk.
 #[test]
 fn a_leader_with_a_slow_disk_keeps_a_bounded_tail() {

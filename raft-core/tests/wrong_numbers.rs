@@ -7,7 +7,7 @@ use raft_core::{Boot, Envelope, Index, LogId, Rejected, RequestId, Sender, Term}
 /// The highest valid term.
 const TERM_MAX: u64 = (1 << 62) - 1;
 
-/// Messages from node 3 to node 1, with this boot and term.
+/// A message from node 3 to node 1, with this boot and term.
 fn envelope(kind: &str, boot: u64, term: u64) -> Envelope {
     let id = RequestId {
         boot: Boot(if kind.ends_with("response") { 2 } else { boot }),

@@ -6,25 +6,25 @@ use std::time::Duration;
 use raft_kv_service::{StoreConfig, StoreConfigError};
 use raft_node_runtime::{NodeConfig, NodeConfigError};
 
-/// The settings of a [`Server`](crate::Server): those of any node, and those of the store.
+/// The settings of a [`Server`](crate::Server): the general node settings, and the store's limits.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct ServerConfig {
     /// The id, addresses, directory, timing and certificates of the node.
     pub node: NodeConfig,
-    /// Limit on the size of all keys and values, in bytes. Above it, this node refuses commands
+    /// The storage quota for all keys and values, in bytes. Above it, this node rejects commands
     /// that add data while it is the leader. Each key counts 160 bytes in addition to its name and
     /// value. 0 for no limit. Default 2 GiB.
     pub state_max: u64,
-    /// The memory for values of 512 bytes and more, in bytes. Beyond it, each snapshot evicts the
-    /// oldest, and they are read from the disk when they are needed. Default 256 MiB.
+    /// The memory limit for values of 512 bytes and more, in bytes. Above it, each snapshot evicts
+    /// the oldest values, which are then read from disk on demand. Default 256 MiB.
     pub value_memory: u64,
     /// Limit on the disk space for the history, in bytes. Above it, this node discards the oldest
     /// revisions, even if no client has compacted them. With 0, it keeps only the last 50,000
     /// revisions or 16 MiB, in memory. Default 2 GiB.
     pub history_max: u64,
-    /// How often a watch without changes tells its client up to which revision there were none. At
-    /// most 10 s, because clients leave a node that is silent for longer. Default 5 s.
+    /// The interval between progress notifications on an idle watch. At most 10 s, because clients
+    /// leave a node that is silent for longer. Default 5 s.
     pub watch_progress_notify_interval: Duration,
 }
 

@@ -33,15 +33,15 @@ use tokio::time::{Instant, MissedTickBehavior, interval};
 
 const REPLY_BYTES_MAX: usize = 1 << 20;
 
-/// An error for one write that reaches the leader.
+/// A fault to inject into one write that reaches the leader.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub enum Fault {
-    /// No error. Skips a write, so that the next fault applies to a later one.
+    /// No fault. Skips a write, so that the next fault applies to a later one.
     Nothing,
     /// The write is applied, but the connection closes before the reply.
     LoseResponse,
-    /// The connection closes, and the write is not applied. Also hits the request for a backup.
+    /// The connection closes, and the write is not applied. Also applies to a backup request.
     LoseRequest,
     /// The write is applied, but the leader replies that the outcome is unknown.
     AppliedButUnknown,
@@ -76,10 +76,11 @@ struct Node {
     task: Option<JoinHandle<()>>,
 }
 
+/// The state that all fake nodes share: the store, the leader, and the injected faults.
 struct FakeState {
     cluster: [u8; 16],
     store: Sessions<Store>,
-    /// The user of all clients.
+    /// The user name as which all clients are treated.
     user: Bytes,
     term: u64,
     leader: Option<u64>,
@@ -91,7 +92,7 @@ struct FakeState {
     connections: u64,
     connections_open: u64,
     requests: BTreeMap<u64, u64>,
-    /// Closes all connections of a node when its sender is dropped.
+    /// The channel of each running node that closes its connections, on a send or on a drop.
     hang_up: BTreeMap<u64, watch::Sender<()>>,
     watchers: FakeWatchers,
 }
@@ -175,8 +176,9 @@ impl FakeCluster {
         };
 
         let local = move || Local::new(wire::PROTOCOL, identity());
-        let listener = Listener::bind(address, NetworkConfig::default(), local, admit).await;
-        let mut listener = listener.expect("a free port on the loopback");
+        let mut listener = Listener::bind(address, NetworkConfig::default(), local, admit)
+            .await
+            .expect("a free port on the loopback");
         let address = listener.local_addr();
 
         let (hang_up, mut hung_up) = watch::channel(());
@@ -190,7 +192,7 @@ impl FakeCluster {
         let task = tokio::spawn(async move {
             loop {
                 let link = listener.accept().await;
-                // Earlier signals do not concern this connection.
+                // Earlier disconnect signals must not close the new connection.
                 hung_up.mark_unchanged();
                 {
                     let mut shared = lock(&shared);
@@ -226,19 +228,20 @@ impl FakeCluster {
             .collect()
     }
 
-    /// Starts a new term in which this node leads, or none.
+    /// Starts a new term with the given leader, or without a leader.
     pub fn lead(&self, leader: Option<u64>) {
         let mut shared = lock(&self.shared);
         shared.term += 1;
         shared.leader = leader;
     }
 
-    /// Sets the errors for the next writes, one for each. Registrations of sessions do not count.
+    /// Queues faults for the next writes, one for each. Session registrations do not count as
+    /// writes.
     pub fn fault(&self, faults: impl IntoIterator<Item = Fault>) {
         lock(&self.shared).faults.extend(faults);
     }
 
-    /// Refuses all later reads of a key or a range.
+    /// Rejects all later reads of a key or a range.
     pub fn refuse_queries(&self) {
         lock(&self.shared).refuses_queries = true;
     }
@@ -248,7 +251,7 @@ impl FakeCluster {
         lock(&self.shared).user = user.to_owned().into();
     }
 
-    /// Makes a node keep its connections without answering, or answer again.
+    /// Sets whether a node is silent: it keeps its connections open, but responds to no request.
     pub fn silence(&self, node: u64, silent: bool) {
         let mut shared = lock(&self.shared);
         shared.silent.retain(|other| *other != node);
@@ -262,7 +265,7 @@ impl FakeCluster {
         lock(&self.shared).isolated.push(node);
     }
 
-    /// Reads the store.
+    /// Calls `inspect` with the store that all nodes share.
     pub fn store<T>(&self, inspect: impl FnOnce(&Sessions<Store>) -> T) -> T {
         inspect(&lock(&self.shared).store)
     }
@@ -306,7 +309,7 @@ fn lock(shared: &Mutex<FakeState>) -> MutexGuard<'_, FakeState> {
     shared.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// The response to a request.
+/// What a fake node does with a request: respond, stay silent, or close the connection.
 enum Fate {
     Answer(Box<Result<Reply, RequestError>>),
     Silence,
@@ -340,7 +343,7 @@ async fn relay(
     shared: &Mutex<FakeState>,
     hung_up: &mut watch::Receiver<()>,
 ) {
-    // Clients can reach each node of this cluster that runs, so none forwards a connection.
+    // Close a connection that asks to be forwarded. Clients can reach every running node directly.
     if ForwardRequest::decode(&link.hello.application).is_some() {
         return;
     }
@@ -360,7 +363,7 @@ async fn relay(
     }
 }
 
-/// Answers a request. Returns false if the connection must be closed.
+/// Decodes and serves a request frame. Returns false if the connection must be closed.
 fn answer(
     node: u64,
     connection: u64,
@@ -393,7 +396,8 @@ fn answer(
 }
 
 impl FakeState {
-    /// Answers a request. Returns false if the connection must be closed.
+    /// Responds to a request that is not about a watch. Returns false if the connection must be
+    /// closed.
     fn answer(&mut self, node: u64, sender: &Sender, request_id: u64, request: Request) -> bool {
         let body = match self.fate(node, request) {
             Fate::Answer(body) => *body,
@@ -445,7 +449,8 @@ impl FakeState {
         }
     }
 
-    /// What happens to a read that this node cannot answer. None if it can.
+    /// The reaction to a read that this node cannot serve: `NotLeader`, or silence while it lags
+    /// behind. None if it can serve the read.
     fn before_read(&self, node: u64, stale: bool, min_applied: u64) -> Option<Fate> {
         if !stale && self.leader != Some(node) {
             return Some(Fate::answer(Err(self.not_leader())));
@@ -555,7 +560,7 @@ impl FakeState {
         })
     }
 
-    /// Whether the leader does not hear from this node.
+    /// Whether `node` is unreachable for the leader: stopped, silent or isolated.
     fn is_cut_off(&self, node: u64) -> bool {
         let is_stopped = !self.hang_up.contains_key(&node);
         is_stopped || self.silent.contains(&node) || self.isolated.contains(&node)
@@ -571,7 +576,7 @@ impl FakeState {
             member.address = address.to_string();
             member.voter = true;
             member.match_index = if leads { applied } else { 0 };
-            // For a silent member, longer than the election timeout below.
+            // An unreachable member reports a silence that exceeds `election_timeout_ms`.
             member.silent_ms = leads.then_some(if self.is_cut_off(id) { 12_345 } else { 1 });
             member
         };
@@ -604,7 +609,7 @@ impl FakeState {
 }
 
 const TICK: Duration = Duration::from_millis(10);
-/// More than any test needs.
+/// The maximum number of leases in one list reply. No test needs more.
 const LISTED_MAX: usize = 1000;
 
 /// The watchers of all nodes.
@@ -644,7 +649,8 @@ impl FakeWatchers {
     }
 }
 
-/// Advances the clock of the store.
+/// Ticks the store's clock forever, and applies the operations that become due, such as lease
+/// expiry.
 async fn pass_time(shared: Arc<Mutex<FakeState>>) {
     let mut ticks = interval(TICK);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -666,6 +672,7 @@ async fn pass_time(shared: Arc<Mutex<FakeState>>) {
     }
 }
 
+/// Wraps an operation that the leader itself proposes in a command without a session.
 fn leaders(operation: Operation) -> Command {
     Command {
         session: 0,
@@ -677,7 +684,7 @@ fn leaders(operation: Operation) -> Command {
 }
 
 impl FakeState {
-    /// Answers a request about leases, as the leader.
+    /// Serves a lease request, as the leader does.
     fn lease_request(&mut self, request: &LeaseRequest) -> Result<LeaseReply, RequestError> {
         let listed = |limit: u64| match usize::try_from(limit) {
             Ok(0) | Err(_) => LISTED_MAX,
@@ -765,7 +772,7 @@ impl FakeState {
             .try_send(wire::kind::RESPONSE, request_id, response)
             .is_err()
         {
-            // A watcher must not miss a message, unless the connection is lost.
+            // Close the connection, because a watcher must not silently miss a message.
             sender.close();
         }
     }

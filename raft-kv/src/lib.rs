@@ -1,6 +1,6 @@
 //! The server of a replicated key-value store for coordination.
 //!
-//! The program `raft-kv serve` runs a [`Server`]. Your own program can do so, too:
+//! The command `raft-kv serve` runs a [`Server`]. Your own application can do so, too:
 //!
 //! ```no_run
 //! use raft_kv::{Server, ServerConfig};
@@ -13,7 +13,7 @@
 //! # }
 //! ```
 //!
-//! [`client::Client`] reads and writes keys. Programs that need nothing else depend on
+//! [`client::Client`] reads and writes keys. Applications that need only the client depend on
 //! `raft-kv-client`. To replicate your own state instead of keys, use `raft-node`.
 //!
 //! [`backup`] creates a new cluster from a backup, and recovers the state of stopped nodes.

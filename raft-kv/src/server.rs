@@ -1,4 +1,4 @@
-//! A running node of the store.
+//! [`Server`]: starts and controls a node of the key-value store.
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -13,7 +13,7 @@ use tokio::sync::watch;
 
 use crate::{ClusterView, Exit, LogTail, NodeError, NodeStartError, ServerConfig};
 
-/// What a node says about itself.
+/// The status that a node reports.
 pub type NodeInfo = raft_node_client::NodeInfo<NodeId>;
 /// A member, as a node sees it.
 pub type MemberInfo = raft_node_client::MemberInfo<NodeId>;
@@ -64,8 +64,8 @@ impl Server {
         self.0.ready().await
     }
 
-    /// Tells the node to stop. It accepts no further requests, answers open ones, and closes its
-    /// log. [`ended`](Self::ended) waits for the end.
+    /// Tells the node to stop. It accepts no further requests, responds to pending ones, and closes
+    /// its log. [`ended`](Self::ended) waits until it has stopped.
     pub fn stop(&self) {
         self.0.control().stop();
     }
@@ -88,8 +88,9 @@ impl Server {
         self.0.control().reload_certificates().await;
     }
 
-    /// Reports that the program cannot write a file of its own, such as an audit log. For 15 s, the
-    /// status shows `why`, and `/health` fails. The metrics count a failure of the task `files`.
+    /// Reports that the application cannot write a file of its own, such as an audit log. For 15 s,
+    /// the status shows `reason`, and `/health` fails. The metrics count a failure of the task
+    /// `files`.
     pub fn report_file_failure(&self, why: String) {
         self.0.control().report_file_failure(why);
     }
@@ -165,7 +166,8 @@ impl Server {
     }
 }
 
-/// Not generic, and in a box. Otherwise, each caller would compile the whole node again.
+/// Starts a server. The function is not generic and boxes its future, so that each caller does not
+/// compile the whole node again.
 fn start(config: ServerConfig) -> Pin<Box<dyn Future<Output = Result<Server, StartError>> + Send>> {
     Box::pin(async move {
         let store = config.store();
@@ -178,7 +180,7 @@ fn start(config: ServerConfig) -> Pin<Box<dyn Future<Output = Result<Server, Sta
     })
 }
 
-/// Serves health checks, metrics, the status page and the etcd API.
+/// Serves health checks, metrics, the web UI and the etcd API.
 #[cfg(feature = "etcd")]
 fn serve_http(store: &StoreConfig) -> Option<ServeHttp<KvService>> {
     let progress_interval = store.watch_progress_notify_interval;
@@ -189,17 +191,17 @@ fn serve_http(store: &StoreConfig) -> Option<ServeHttp<KvService>> {
     }))
 }
 
-/// Serves health checks, metrics and the status page.
+/// Serves health checks, metrics and the web UI.
 #[cfg(all(feature = "http", not(feature = "etcd")))]
 fn serve_http(_: &StoreConfig) -> Option<ServeHttp<KvService>> {
     Some(Box::new(|port| {
         let why = "this raft-kv was built without the feature `etcd`";
-        let site = crate::tabs::site(&port).with_absent("/v3", why);
+        let site = crate::web_ui::site(&port).with_absent("/v3", why);
         raft_node_http::spawn(site, port.connections, &port.runtime)
     }))
 }
 
-/// Without a server, the node refuses HTTP connections.
+/// Serves no HTTP in a build without the feature `http`. The node refuses HTTP connections.
 #[cfg(not(feature = "http"))]
 fn serve_http(_: &StoreConfig) -> Option<ServeHttp<KvService>> {
     None

@@ -1,4 +1,4 @@
-//! What depends on the operating system: Unix sockets, on which etcd may listen.
+//! Platform-specific code: connecting to a Unix socket, on which etcd may listen.
 
 use std::io;
 

@@ -1,5 +1,5 @@
-//! Users with limited rights, on real nodes with certificates.
-//! `raft-kv/service/src/access_tests` has every kind of request.
+//! Access control (RBAC) on real nodes with certificates. `raft-kv/service/src/access_tests` has
+//! every kind of request.
 
 use std::fs::{self, File};
 use std::path::Path;
@@ -86,7 +86,7 @@ async fn is_kept_out(client: &Client) -> bool {
     let get = client.timeout(SHORT_TIMEOUT).get("/web/a");
     match soon(get).await {
         Err(ReadError::Unavailable(why)) => format!("{why:?}").contains("the token is not valid"),
-        // An open connection ends with this answer.
+        // An open connection ends with this error.
         Err(ReadError::Refused(RequestError::Unauthenticated)) => true,
         _ => false,
     }
@@ -98,7 +98,8 @@ async fn users_may_do_only_what_is_granted() {
     let nodes = Nodes::start(|config| config).await;
     let admin = nodes.client(Some(nodes.ca.user("admin")));
     let web = nodes.client(Some(nodes.ca.user("web")));
-    // While access is open, everyone with a certificate may do everything, but not change that.
+    // While authentication is disabled, every client with a certificate has full access, but may
+    // not change the access document.
     soon(web.put("/secret/a", "1")).await.unwrap();
     let document = Access::default();
     assert!(matches!(
@@ -143,7 +144,7 @@ async fn users_may_do_only_what_is_granted() {
     let refused = soon(stranger.put("/web/a", "2")).await.unwrap_err();
     assert_eq!(refused.to_string(), "unknown user stranger");
 
-    // A right is taken away while a watch runs and writes go on.
+    // A permission is revoked while a watch runs and writes continue.
     let mut watch = web.watch(KeyRange::Prefix("/web/".into())).await.unwrap();
     soon(admin.put("/web/b", "before")).await.unwrap();
     soon(watch.next()).await.unwrap();
@@ -166,7 +167,7 @@ async fn users_may_do_only_what_is_granted() {
     assert!(is_kept_out(&worker).await);
 }
 
-/// Sends requests without a client, so that they can break its rules.
+/// A raw client connection, for requests that break the rules of the client library.
 struct Raw(Link);
 
 impl Raw {
@@ -175,20 +176,21 @@ impl Raw {
             application: hello.clone(),
             ..Local::new(raft_kv_api::wire::PROTOCOL, ProcessIdentity::default())
         };
-        let dial = Dial::new(patient_network(), Role::Client, claims);
-        let dial = dial.transport(Arc::new(Tls::for_client(certificates).unwrap()));
+        let dial = Dial::new(patient_network(), Role::Client, claims)
+            .transport(Arc::new(Tls::for_client(certificates).unwrap()));
         let link = soon(dial.connect(address)).await;
         link.map(Self).map_err(|error| error.to_string())
     }
 
-    /// The node may have closed the connection already.
+    /// Sends a request. Errors are ignored, because the node may have closed the connection
+    /// already.
     async fn send(&self, number: u64, request: &Request) {
         let request =
             Bytes::from(wire::encode_request(request, wire::ProtocolVersion::NEWEST).concat());
         let _ = soon(self.0.sender.send(kind::REQUEST, number, request)).await;
     }
 
-    /// The next answer, with the number of its request. None if the connection has ended.
+    /// The next response, with the number of its request. None if the connection has ended.
     async fn answer(&mut self) -> Option<(u64, Result<Reply, RequestError>)> {
         loop {
             let frame = soon(self.0.receiver.recv()).await.ok()?;
@@ -209,7 +211,7 @@ fn read(keys: KeyRange, min_applied: u64) -> Request {
     })
 }
 
-/// The newest snapshot of a node may be from before the closing.
+/// The newest snapshot of a node may predate the enabling of authentication.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow; use cargo xtask test"]
 async fn a_node_that_starts_alone_does_not_trust_its_old_rights() {
@@ -225,8 +227,8 @@ async fn a_node_that_starts_alone_does_not_trust_its_old_rights() {
         let put = admin.put("/other", number.to_string());
         soon(put).await.unwrap();
     }
-    // A leader hands over when it stops. The entry for that would say that the closing is
-    // committed.
+    // Use a follower, because a leader transfers leadership when it stops. The entry for that would
+    // show that the enabling of authentication is committed.
     let alone = 1 + found(async || admin.leader().await).await.node % 3;
     let address = nodes.cluster[&alone].clone();
     let status = || async { soon(raw::status(&admin, &address)).await.unwrap() };
@@ -261,14 +263,14 @@ async fn a_node_that_starts_alone_does_not_trust_its_old_rights() {
     fs::remove_dir_all(&dir).unwrap();
     fs::rename(&crashed, &dir).unwrap();
 
-    // An operator has forgotten to change it back.
+    // An operator has forgotten to turn the TLS migration off.
     let config = tls::hasty(tls::migrating(early(nodes.config(alone))));
     nodes.again(alone, config).await;
     let claims = || Local::new(raft_kv_api::wire::PROTOCOL, ProcessIdentity::default());
     let peer = Dial::new(patient_network(), Role::Peer, claims);
     let error = soon(peer.connect(&address)).await.unwrap_err().to_string();
     assert!(error.contains("TLS only"), "{error}");
-    // It has the keys, and does not know that access is closed.
+    // The node has the keys, and does not know that authentication is enabled.
     let started = status().await;
     assert_eq!((started.keys(), started.access), (Some(2), None));
     let at_node = |user| {
@@ -307,7 +309,7 @@ async fn a_node_that_has_not_caught_up_denies_no_token_for_good() {
     let address = nodes.cluster[&1].clone();
     let hello = || encode_hello("worker", Some(&token));
 
-    // With a certificate, the answer to the first request says it.
+    // With a certificate, the response to the first request reports the temporary error.
     let certificates = nodes.ca.user("worker");
     let mut raw = Raw::connect(&address, &certificates, hello())
         .await
@@ -318,7 +320,7 @@ async fn a_node_that_has_not_caught_up_denies_no_token_for_good() {
     assert!(is_temporary, "{answer:?}");
     assert_eq!(raw.answer().await, None);
 
-    // Without one, the handshake does.
+    // Without a certificate, the handshake reports it.
     fs::remove_file(certificates.join("tls.crt")).unwrap();
     fs::remove_file(certificates.join("tls.key")).unwrap();
     let refusal = async |hello| Raw::connect(&address, &certificates, hello).await.err();
@@ -335,7 +337,7 @@ async fn a_node_that_has_not_caught_up_denies_no_token_for_good() {
     .await;
 }
 
-/// Only node 1 runs. It was down when the token was added.
+/// Returns a cluster in which only node 1 runs, and a token that was added while node 1 was down.
 pub(crate) async fn alone_without_token() -> (Nodes, Token) {
     let mut nodes = Nodes::start(|config| config).await;
     let admin = nodes.client(Some(nodes.ca.user("admin")));
@@ -352,7 +354,7 @@ pub(crate) async fn alone_without_token() -> (Nodes, Token) {
     (nodes, token)
 }
 
-/// The machine may be in the wrong hands.
+/// An attacker may control the machine of a removed node.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow; use cargo xtask test"]
 async fn the_certificate_of_a_removed_node_is_refused() {
@@ -384,8 +386,9 @@ async fn the_certificate_of_a_removed_node_is_refused() {
     let mut options = patient();
     options.tls_dir = Some(certificate);
     let members = [leader, other].map(|id| nodes.cluster[&id].clone());
-    let new = Client::connect(members, options).unwrap();
-    let new = new.timeout(SHORT_TIMEOUT);
+    let new = Client::connect(members, options)
+        .unwrap()
+        .timeout(SHORT_TIMEOUT);
     until(async || {
         let error = new.get("a").await.unwrap_err().to_string();
         error.contains("a node that is not a member")
@@ -419,8 +422,9 @@ async fn valid_users_of_a_removed_node_get_no_denial() {
 
     // This is how the removed node forwards the connection of a native client.
     let of_node = nodes.certificates(&format!("node-{removed}"));
-    let forwarded = Raw::connect(&leader.address, &of_node, encode_hello("admin", None));
-    let mut forwarded = forwarded.await.unwrap();
+    let mut forwarded = Raw::connect(&leader.address, &of_node, encode_hello("admin", None))
+        .await
+        .unwrap();
     forwarded.send(1, &read(KeyRange::Key("a".into()), 0)).await;
     assert_eq!(forwarded.answer().await, None);
 
@@ -442,12 +446,13 @@ async fn no_request_is_carried_out_after_the_right_to_it_has_ended() {
     let token = add_worker(&admin).await;
     soon(admin.put("/a", "1")).await.unwrap();
     let leader = soon(admin.leader()).await.unwrap();
-    // The leader refuses operators until it has caught up after its start.
+    // The leader rejects admin requests until it has caught up after its start.
     soon(raw::admin(&admin, Admin::HashState)).await.unwrap();
     let certificates = nodes.ca.user("worker");
     let by_token = encode_hello("worker", Some(&token));
-    let thief = Raw::connect(&leader.address, &certificates, by_token);
-    let mut thief = thief.await.unwrap();
+    let mut thief = Raw::connect(&leader.address, &certificates, by_token)
+        .await
+        .unwrap();
     // The connection reaches its limit on requests, so that the last request waits for the others.
     let all = || KeyRange::Prefix("/".into());
     for number in 1..=1024 {
@@ -458,8 +463,9 @@ async fn no_request_is_carried_out_after_the_right_to_it_has_ended() {
     // Operators' commands wait for each other. This one tries to reach a silent address.
     let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let hello = encode_hello("worker", None);
-    let worker = Raw::connect(&leader.address, &certificates, hello);
-    let mut worker = worker.await.unwrap();
+    let mut worker = Raw::connect(&leader.address, &certificates, hello)
+        .await
+        .unwrap();
     for (number, id) in [(1, 1), (2, 2), (3, 3), (4, 1)] {
         let address = silent.local_addr().unwrap().to_string();
         let voter = true;
@@ -482,13 +488,13 @@ async fn no_request_is_carried_out_after_the_right_to_it_has_ended() {
     })
     .await;
     while let Some((number, answer)) = thief.answer().await {
-        // The node may refuse the last request before it closes the connection.
+        // The node may reject the last request before it closes the connection.
         assert!(number < 9999 || answer.is_err(), "{answer:?}");
     }
     let refused = loop {
         match worker.answer().await.expect("an answer to each request") {
             (99, answer) => break answer,
-            (_, answer) => drop(answer.unwrap_err()),
+            (_, answer) => assert!(answer.is_err(), "{answer:?}"),
         }
     };
     assert!(
@@ -497,7 +503,8 @@ async fn no_request_is_carried_out_after_the_right_to_it_has_ended() {
     );
 }
 
-/// Only the state that answers can tell, because a follower may not know a new user yet.
+/// Only the state that serves a request can judge its user, because a follower may not know a new
+/// user yet.
 #[tokio::test]
 #[ignore = "slow; use cargo xtask test"]
 async fn a_follower_confirms_nothing_for_a_stranger() {
@@ -512,20 +519,21 @@ async fn a_follower_confirms_nothing_for_a_stranger() {
     };
     let answer_for = async |user: &str| {
         let certificates = nodes.ca.user(user);
-        let connection = Raw::connect(follower, &certificates, encode_hello(user, None));
-        let mut connection = connection.await.unwrap();
+        let mut connection = Raw::connect(follower, &certificates, encode_hello(user, None))
+            .await
+            .unwrap();
         connection.send(1, &request).await;
         connection.answer().await.unwrap().1
     };
 
-    // After this, the follower knows that access is closed.
+    // After this, the follower knows that authentication is enabled.
     until(async || answer_for("admin").await == Ok(Reply::Confirmed)).await;
 
     let refused = answer_for("stranger").await.unwrap_err();
     assert_eq!(refused.to_string(), "unknown user stranger");
 }
 
-/// Otherwise, clients that may do nothing could keep the leader busy with requests.
+/// If the connection stayed open, clients without permissions could keep the leader busy.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow; use cargo xtask test"]
 async fn a_stranger_gets_one_answer() {
@@ -546,7 +554,8 @@ async fn a_stranger_gets_one_answer() {
         Some((1, Err(RequestError::App(KvError::Forbidden(_)))))
     ));
     assert_eq!(eager.answer().await, None);
-    // Such connections would take the places of others.
+    // Idle connections of unknown users are closed too, because they would take the slots of
+    // others.
     assert_eq!(silent.answer().await, None);
 
     // Without a certificate, there is no connection at all.
@@ -565,7 +574,8 @@ async fn a_stranger_gets_one_answer() {
     }
 }
 
-/// Nodes that migrate to TLS trust everyone without TLS, also those who say that they are nodes.
+/// Nodes that migrate to TLS trust all plaintext connections, including those that claim to be
+/// nodes.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow; use cargo xtask test"]
 async fn closing_ends_connections_without_tls() {
@@ -610,7 +620,7 @@ async fn closing_ends_connections_without_tls() {
     soon(admin.put("/secret", "2")).await.unwrap();
 }
 
-/// The certificate of a removed user may be in the wrong hands.
+/// An attacker may have the certificate of a removed user.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow; use cargo xtask test"]
 async fn a_removed_user_does_not_see_the_status_pages() {
@@ -628,12 +638,12 @@ async fn a_removed_user_does_not_see_the_status_pages() {
         access.removed.insert("web".into());
     })
     .await;
-    // The node may learn of it a moment after the answer to the change.
+    // The node may learn of the removal a moment after the response to the change.
     soon(async { while status("web").await != 401 {} }).await;
     assert_eq!(status("worker").await, 200);
 }
 
-/// Others could learn the length of each new value from it.
+/// Other users could learn the length of each new value from the size of the data.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow; use cargo xtask test"]
 async fn only_monitors_see_how_much_data_there_is() {
@@ -651,7 +661,7 @@ async fn only_monitors_see_how_much_data_there_is() {
     // The node may apply the changes a moment later, and measures its directory in the background.
     until(async || {
         let status = raw::status(&admin, address).await;
-        status.is_ok_and(|it| it.state_bytes > 0 && it.disk_bytes > 0)
+        status.is_ok_and(|status| status.state_bytes > 0 && status.disk_bytes > 0)
     })
     .await;
 
@@ -664,7 +674,7 @@ async fn only_monitors_see_how_much_data_there_is() {
         let pages = spawn_blocking(move || tls::metrics_status(&certificate, &address));
         (status.disk_bytes > 0, soon(pages).await.unwrap())
     };
-    // The node may learn of the new document a moment after the answer to the change.
+    // The node may learn of the new document a moment after the response to the change.
     soon(async { while sees("web").await != (false, 401) {} }).await;
     assert_eq!(sees("monitor").await, (true, 200));
     assert_eq!(sees("admin").await, (true, 200));
@@ -746,13 +756,14 @@ async fn a_token_is_never_written_down() {
     assert!(names("worker", &proof), "{accepted:?}");
     assert!(names("admin", "certificate"), "{accepted:?}");
     // The token in an error message would be a leak, too.
-    let failure = soon(worker.timeout(Duration::from_millis(300)).get("/a")).await;
-    let failure = failure.unwrap_err();
+    let failure = soon(worker.timeout(Duration::from_millis(300)).get("/a"))
+        .await
+        .unwrap_err();
     assert!(!format!("{failure} {failure:?}").contains(secret));
     assert!(matches!(&failure, ReadError::Unavailable(why) if why.cause == Cause::Deadline));
 }
 
-/// One user could fill `--state-max`, and nobody else could write or lock.
+/// Without quotas, one user could fill `--state-max`, and no other user could write or lock.
 #[tokio::test]
 #[ignore = "slow; use cargo xtask test"]
 async fn a_user_who_writes_without_end_leaves_room_for_others() {

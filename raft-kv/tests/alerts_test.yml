@@ -75,7 +75,7 @@ tests:
       - {series: 'raft_kv_disk_bytes{job="etcd-raft-kv", instance="a"}', values: '9600000000x3000'}
       - {series: 'raft_kv_disk_limit_bytes{job="etcd-raft-kv", instance="a"}', values: '10000000000x3000'}
       - {series: 'raft_kv_slow_member_seconds{job="etcd-raft-kv", instance="a", member="2", cause="disk"}', values: '0.05x3000'}
-      # Little room on a small disk.
+      # Little free space on a small disk.
       - {series: 'raft_kv_disk_bytes{job="etcd-raft-kv", instance="b"}', values: '300000000x3000'}
       - {series: 'raft_kv_disk_limit_bytes{job="etcd-raft-kv", instance="b"}', values: '400000000x3000'}
       - {series: 'raft_kv_certificate_expiry_seconds{job="etcd-raft-kv", instance="a"}', values: '2592000x3000'}

@@ -1,9 +1,9 @@
-//! The tests that run servers, clients or the program. They are one program, because linking one
-//! for each file would take long.
+//! Integration tests that run servers, clients or the `raft-kv` binary. They are one test binary,
+//! because linking one for each file would take long.
 //!
-//! `cargo test --test raft-kv serve_cluster::` runs the tests of one file.
-//! Some files need features, and are left out without them. Tests that measure the memory of their
-//! process are separate programs, which `Cargo.toml` lists.
+//! `cargo test --test raft-kv serve_cluster::` runs the tests of one file. Some files need
+//! features, and are left out without them. Tests that measure the memory of their process are
+//! separate binaries, which `Cargo.toml` lists.
 #![allow(
     clippy::unwrap_used,
     clippy::indexing_slicing,

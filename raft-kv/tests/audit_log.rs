@@ -1,4 +1,4 @@
-//! `raft-kv serve --audit-log`: who has changed what.
+//! The audit log of `raft-kv serve --audit-log`, which records each change with its user.
 
 use std::fs;
 use std::path::Path;

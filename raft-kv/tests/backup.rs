@@ -1,4 +1,4 @@
-//! Backup files: damage is detected, and a restore gives the saved state.
+//! Backup files: corruption is detected, and a restore gives the saved state.
 
 use std::io::Write;
 use std::os::unix::fs::FileTypeExt;
@@ -54,7 +54,7 @@ fn store() -> Sessions<Store> {
     store
 }
 
-/// A backup of [`store`].
+/// Returns the bytes of a backup of [`store`].
 fn bytes() -> Vec<u8> {
     let member = MemberId {
         node: NodeId(1),
@@ -179,7 +179,7 @@ fn a_backup_in_a_newer_file_format_is_kept_whatever_its_length() {
     let error = draft.finish::<BackupState>().unwrap_err();
 
     assert!(
-        matches!(&error, BackupWriteError::SavedUnverified(it) if it.intact.is_none()),
+        matches!(&error, BackupWriteError::SavedUnverified(saved) if saved.intact.is_none()),
         "{error}"
     );
     assert_eq!(std::fs::read(&file).unwrap(), header);
@@ -213,7 +213,7 @@ fn a_packed_or_encrypted_backup_is_not_called_damaged() {
     assert!(error(&damaged).contains("corrupt"));
 }
 
-/// The image has no `/tmp`, and no other way for a file to enter.
+/// The container image has no `/tmp`, and no other way to pass in a file.
 #[test]
 fn a_backup_is_restored_from_standard_input() {
     let home = tempfile::tempdir().unwrap();
@@ -369,7 +369,7 @@ fn a_session_of_the_old_cluster_has_ended_after_a_restore() {
         Reply::Session(SessionReply::Registered { session: 1006 })
     );
 
-    // The core would refuse the messages of a cluster that starts at this index.
+    // The core would reject the messages of a cluster that starts at this index.
     let too_far = 1 << 62;
     for (at, jump) in [(1006, 1), (2000, u64::MAX), (2000, too_far), (too_far, 1)] {
         assert!(
@@ -442,9 +442,11 @@ async fn a_backup_is_recovered_from_the_remaining_nodes_of_a_cluster() {
     let mut program = binary::command();
     program.arg("recover").arg(&one).args(["--out", "-"]);
     let text = String::from_utf8(program.output().unwrap().stderr).unwrap();
-    let verdict = text.lines().find(|it| it.contains("no acknowledged write"));
+    let verdict = text
+        .lines()
+        .find(|line| line.contains("no acknowledged write"));
     assert!(
-        verdict.is_some_and(|it| it.contains("older copy")),
+        verdict.is_some_and(|line| line.contains("older copy")),
         "{text}"
     );
 
@@ -461,11 +463,13 @@ async fn a_backup_is_recovered_from_the_remaining_nodes_of_a_cluster() {
         matches!(both, Err(RecoverError::OtherCluster { .. })),
         "{both:?}"
     );
-    // A damaged log is not mistaken for a shorter one.
+    // A corrupt log is not mistaken for a shorter one.
     let segment = one.join("00000000000000000001.seg");
     let mut content = std::fs::read(&segment).unwrap();
     // The last entry is the put of "b". Its key and its value each follow their length.
-    let last_put = content.windows(4).rposition(|it| it == b"\x01b\x012");
+    let last_put = content
+        .windows(4)
+        .rposition(|window| window == b"\x01b\x012");
     content[last_put.unwrap()] ^= 3;
     std::fs::write(&segment, &content).unwrap();
     let rest = recover(&[one], &home.path().join("rest.snap"), false).unwrap();
@@ -491,7 +495,7 @@ async fn restored_cluster(backup: &Path, dir: &Path, size: u64) -> (Vec<Server>,
     (servers, client_of(&cluster[&1]))
 }
 
-/// F-O3.
+/// Known fault F-O3.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn no_restore_repeats_a_token_or_a_lease_or_continues_a_watch() {
     let home = tempfile::tempdir().unwrap();
@@ -499,7 +503,8 @@ async fn no_restore_repeats_a_token_or_a_lease_or_continues_a_watch() {
     std::fs::write(backup_of(0), bytes()).unwrap();
     let mut earlier = Vec::new();
 
-    // The first backup, twice that of the restored cluster, and the first one again.
+    // Restore the first backup, then twice the backup of the restored cluster, then the first
+    // again.
     for (cluster, (source, size)) in (1..).zip([(0, 1), (1, 1), (1, 1), (0, 3)]) {
         let dir = tempfile::tempdir().unwrap();
         let (servers, client) = restored_cluster(&backup_of(source), dir.path(), size).await;
@@ -521,7 +526,7 @@ async fn no_restore_repeats_a_token_or_a_lease_or_continues_a_watch() {
                 .compare_states()
                 .await
                 .ok()
-                .filter(|it| it.not_compared == 0)
+                .filter(|comparison| comparison.not_compared == 0)
         };
         assert!(found(of_all).await.is_equal());
 
@@ -571,7 +576,7 @@ async fn tokens_keep_rising_after_a_restore_by_0_1_0() {
     let home = tempfile::tempdir().unwrap();
     let backup_of = |cluster: usize| home.path().join(format!("{cluster}.snap"));
     std::fs::write(backup_of(0), bytes()).unwrap();
-    // That release has restored the first backup a minute ago.
+    // Release 0.1.0 has restored the first backup a minute ago.
     let mut highest = (UNIX_EPOCH.elapsed().unwrap().as_secs() - 60) * 1_000_000;
 
     // The first backup needs the documented jump. A backup with long revisions needs none.

@@ -134,8 +134,11 @@ async fn a_client_that_times_out_leaves_the_queue_of_a_lock() {
         Some((lease, client.put("k", "1").lease_id(lease).await.ok()?))
     })
     .await;
-    let watch = client.watch(KeyRange::Key("k".into()));
-    let mut watch = watch.from(written.revision + 1).await.unwrap();
+    let mut watch = client
+        .watch(KeyRange::Key("k".into()))
+        .from(written.revision + 1)
+        .await
+        .unwrap();
     let gone = soon(watch.next()).await.unwrap();
     assert!(matches!(&gone.events[..], [Event::Deleted { .. }]));
     assert_eq!(client.lease_info(lease).await.unwrap(), None);
@@ -186,8 +189,11 @@ async fn a_slow_watch_delays_no_request_and_misses_no_change() {
 #[tokio::test]
 async fn a_put_keeps_the_lease_or_the_value_of_its_key() {
     let (_nodes, client) = Nodes::working(1).await;
-    let lease = client.grant(Duration::from_secs(600)).await.unwrap();
-    let lease = lease.into_id();
+    let lease = client
+        .grant(Duration::from_secs(600))
+        .await
+        .unwrap()
+        .into_id();
     let stored = async || {
         let kv = client.get("k").await.unwrap().kv.unwrap();
         (kv.value, kv.lease)

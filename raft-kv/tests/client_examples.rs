@@ -1,4 +1,4 @@
-//! Runs the programs in `client/examples/` against nodes in this process.
+//! Runs the examples in `client/examples/` against nodes in this process.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};

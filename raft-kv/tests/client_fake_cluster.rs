@@ -171,7 +171,7 @@ async fn without_an_answer_the_outcome_is_unknown_and_without_a_leader_not_appli
         "{error}"
     );
     cluster.lead(None);
-    // The old leader refuses it, so it is certainly not applied.
+    // The old leader rejects the write, so it is certainly not applied.
     let error = client.put("a", "3").await.unwrap_err();
     assert!(
         matches!(&error, WriteError::NotApplied(failure) if failure.cause == Cause::Deadline),
@@ -298,7 +298,7 @@ async fn dropping_the_last_client_closes_its_connections() {
     }
 }
 
-/// The fake cluster refuses every backup. The client gets that answer only if it asks again.
+/// The fake cluster rejects every backup. The client gets that error only if it retries.
 #[tokio::test]
 async fn the_request_for_a_backup_is_repeated_after_a_lost_connection() {
     let cluster = FakeCluster::start(1).await;

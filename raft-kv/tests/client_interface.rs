@@ -1,4 +1,4 @@
-//! The client follows the conventions of Rust: streams are `Stream`s, and no argument causes a panic.
+//! The client follows Rust's conventions: streams implement `Stream`, and no argument panics.
 
 use std::time::Duration;
 

@@ -1,5 +1,5 @@
-//! Many requests of our own client, on nodes that are far apart. With one round trip for each of a
-//! few requests, these tests would take minutes.
+//! Many concurrent requests of the native client to a multi-region cluster. If the requests did not
+//! share round trips, these tests would take minutes.
 
 use std::time::Duration;
 

@@ -1,6 +1,6 @@
-//! A node whose log contains a different committed entry than the other logs, with correct
-//! checksums. Raft cannot notice that. The members do, because they compare the hashes of their
-//! states.
+//! Replica divergence: a node's log contains a different committed entry than the other logs, with
+//! correct checksums. Raft cannot notice that. The members do, because they compare the hashes of
+//! their states.
 
 use std::collections::BTreeMap;
 
@@ -51,7 +51,7 @@ fn falsify(config: &ServerConfig) {
 }
 
 /// The hashes of the states of all nodes, after the newest entry for which all nodes report one.
-/// None if there is no such entry, or a node does not answer.
+/// None if there is no such entry, or a node does not respond.
 async fn hashes(client: &Client) -> Option<BTreeMap<u64, u64>> {
     let overview = raw::overview(client).await;
     let nodes: Vec<_> = overview
@@ -89,13 +89,13 @@ async fn a_node_with_a_diverged_state_is_found_by_its_hashes() {
     nodes.again(odd).await;
     client.put("since", "true").await.unwrap();
 
-    // Wait until all three nodes have applied it.
+    // Wait until all three nodes have applied the write.
     let is_later = |hashes: &BTreeMap<u64, u64>| hashes[&1] != before[&1];
     let after = found(async || hashes(&client).await.filter(is_later)).await;
     assert_eq!(after[&1], after[&2], "{after:?}");
     assert_ne!(after[&1], after[&odd], "{after:?}");
 
-    // Without a check, all members report it. Only the majority stays ready.
+    // All members report the divergence without an explicit check. Only the majority stays ready.
     for (id, address) in nodes.cluster.clone() {
         let (ready, differing) = if id == odd { (503, 2) } else { (200, 1) };
         let metric = format!("raft_kv_diverged_members {differing}");

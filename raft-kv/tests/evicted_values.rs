@@ -1,4 +1,4 @@
-//! Real nodes that keep no large value in memory.
+//! Nodes that evict large values from memory: reads, repair of corrupt values, and recovery.
 
 use std::fs;
 use std::io::Write;
@@ -34,7 +34,8 @@ fn key(number: u8) -> String {
     format!("k{number:02}")
 }
 
-/// Later keys have lower values. The length crosses a block of a backup.
+/// Returns the value of a key. Later keys have lower values. The length crosses a block of a
+/// backup.
 fn value(number: u8) -> Vec<u8> {
     (0..5000)
         .map(|at: u32| (100 - number) + (at % 7) as u8)
@@ -84,7 +85,7 @@ fn files_with(dir: &Path, value: &[u8]) -> impl Iterator<Item = (PathBuf, usize)
         let at = fs::read(&file)
             .ok()?
             .windows(value.len())
-            .position(|it| it == value)?;
+            .position(|window| window == value)?;
         Some((file, at))
     })
 }
@@ -93,7 +94,7 @@ fn file_with(dir: &Path, value: &[u8]) -> Option<(PathBuf, usize)> {
     files_with(dir, value).next()
 }
 
-/// Damages each copy of the value of a key, and returns their files. The node may be running.
+/// Corrupts each copy of the value of a key, and returns their files. The node may be running.
 fn damage_copies(dir: &Path, number: u8) -> Vec<PathBuf> {
     let value = value(number);
     let mut damaged = Vec::new();
@@ -108,7 +109,7 @@ fn damage_copies(dir: &Path, number: u8) -> Vec<PathBuf> {
     damaged
 }
 
-/// Damages the value of a key on a node that has stopped, and returns its file.
+/// Corrupts the value of a key on a node that has stopped, and returns its file.
 fn damage(dir: &Path, number: u8) -> PathBuf {
     let (file, at) = file_with(dir, &value(number)).unwrap();
     let mut bytes = fs::read(&file).unwrap();
@@ -223,7 +224,7 @@ async fn running_nodes_fetch_their_damaged_values_from_each_other() {
     // This command cannot be applied without the value.
     let unchanged = client.put(key(0), value(0)).if_value(value(0));
     unchanged.await.unwrap();
-    // A read finds the other damage, and the checkpoint that replaces the file needs the value.
+    // A read finds the other corruption, and the checkpoint that replaces the file needs the value.
     for id in 1..=3 {
         has_all_keys(&nodes.cluster[&id]).await;
     }
@@ -271,9 +272,9 @@ async fn a_value_that_is_lost_everywhere_costs_only_its_key() {
     let mut files = [1, 2, 3]
         .map(|id| damage(&nodes.config(id).node.data_dir, 0))
         .to_vec();
-    // This one has a copy, and comes later in the search.
+    // This value has an intact copy, and comes later in the search.
     files.push(damage(&nodes.config(1).node.data_dir, 1));
-    // With memory for all values, a start finds the damage.
+    // With memory for all values, a start finds the corruption.
     nodes.start_all(loading).await;
     evict(&client).await;
     let lost = "the value of \"k00\" is corrupt, and no node that answers has a copy";
@@ -285,11 +286,11 @@ async fn a_value_that_is_lost_everywhere_costs_only_its_key() {
     let read = client.get(key(0)).await.unwrap_err();
     let compared = client.put(key(0), "").if_value(value(0)).await.unwrap_err();
     assert!(read.to_string().contains(lost) && compared.to_string().contains(lost));
-    // Only another evicted value shows that this one would read it.
+    // Only another evicted value shows that this command would read the lost one.
     let indirect = get_if_unchanged(&client, 2, 0).await.unwrap_err();
     assert!(indirect.to_string().contains(lost), "{indirect}");
 
-    // Exactly what the messages say.
+    // Follow the advice in the error messages.
     client.put(key(0), value(0)).await.unwrap();
     shows(&nodes.cluster[&1], "with the current revision").await;
     let revision = client.get(key(0)).await.unwrap().header.revision;
@@ -311,7 +312,7 @@ async fn a_command_that_needs_a_lost_value_leaves_all_other_keys_to_a_recovery()
         for dir in &dirs {
             damage(dir, 0);
         }
-        // No node knows of the damage yet, so the command is committed.
+        // No node knows of the corruption yet, so the command is committed.
         nodes.start_all(evicting).await;
         let blocked = async || {
             for address in nodes.cluster.values() {
@@ -507,7 +508,7 @@ async fn a_backup_that_a_client_has_fetched_restores_everything() {
     new.stop_all().await;
 }
 
-/// The node still has them open, but the next start would not find them.
+/// The node still has the deleted files open, but the next start would not find them.
 #[tokio::test]
 #[ignore = "slow; use cargo xtask test"]
 async fn a_running_node_replaces_files_that_were_deleted() {
@@ -517,7 +518,10 @@ async fn a_running_node_replaces_files_that_were_deleted() {
         // Otherwise, a checkpoint in progress could replace the files by chance.
         nodes.run(evicting(nodes.config(1))).await;
         client.put("other", "last").await.unwrap();
-        for file in fs::read_dir(&dir).unwrap().map(|it| it.unwrap().path()) {
+        for file in fs::read_dir(&dir)
+            .unwrap()
+            .map(|entry| entry.unwrap().path())
+        {
             if name_of(&file).contains(kind) {
                 let _ = fs::remove_file(file);
             }

@@ -1,4 +1,5 @@
-//! Checks of all files: `raft-kv log verify` for a stopped node, and the check of a running one.
+//! Detection of corrupt files: `raft-kv log verify` for a stopped node, and scrubbing for a running
+//! node.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -15,7 +16,7 @@ use crate::binary::run;
 use crate::http::get;
 use crate::nodes::{Nodes, found, until};
 
-/// With these limits, a little data makes files of all kinds.
+/// Sets small limits, so that a little data makes files of all kinds.
 fn small(mut config: ServerConfig) -> ServerConfig {
     config.value_memory = 0;
     config.node.snapshot_every = 10;
@@ -25,8 +26,9 @@ fn small(mut config: ServerConfig) -> ServerConfig {
 
 /// The complete files whose names contain a text, in the order of their names.
 fn files(dir: &Path, part: &str) -> Vec<PathBuf> {
-    let names = fs::read_dir(dir).unwrap();
-    let names = names.map(|entry| entry.unwrap().file_name().into_string().unwrap());
+    let names = fs::read_dir(dir)
+        .unwrap()
+        .map(|entry| entry.unwrap().file_name().into_string().unwrap());
     let is_complete = |name: &String| !name.ends_with(".part") && !name.ends_with(".tmp");
     let names: BTreeSet<_> = names.filter(is_complete).collect();
     let named = names.iter().filter(|name| name.contains(part));
@@ -54,14 +56,15 @@ async fn filled(count: u64) -> (Nodes, Client, PathBuf) {
     let dir = nodes.config(1).node.data_dir;
     until(async || !files(&dir, "history-").is_empty() && files(&dir, "data-").len() > 1).await;
 
-    // Tests damage the first snapshot file. A stop during a snapshot may leave the earlier one too.
+    // Tests corrupt the first snapshot file. A stop during a snapshot may leave the earlier one
+    // too.
     let address = nodes.cluster[&1].clone();
     until(async || {
         let status = client.status(&address).await;
         let has_applied = status.is_ok_and(|status| status.applied == status.last);
         let names = fs::read_dir(&dir)
             .unwrap()
-            .map(|it| it.unwrap().file_name());
+            .map(|entry| entry.unwrap().file_name());
         let snapshots = names.filter(|name| name.to_string_lossy().contains(".snap"));
         has_applied && snapshots.count() == 1
     })
@@ -77,7 +80,7 @@ fn unhurried(config: ServerConfig) -> ServerConfig {
     config
 }
 
-/// Damages files of all kinds, and returns their names.
+/// Corrupts files of all kinds, and returns their names.
 fn damage_all(dir: &Path) -> BTreeSet<String> {
     let mut damaged = BTreeSet::new();
     for (part, count, at) in [
@@ -96,7 +99,7 @@ fn damage_all(dir: &Path) -> BTreeSet<String> {
     damaged
 }
 
-/// Starts a check, and waits until all damage is repaired.
+/// Starts a scrub, and waits until all corrupt files are repaired.
 async fn check(client: &Client, address: &str) -> FileCheck {
     found(async || client.check_files(address, true).await.ok()).await;
     found(async || {
@@ -106,7 +109,7 @@ async fn check(client: &Client, address: &str) -> FileCheck {
     .await
 }
 
-/// Checks that `log verify` finds damage, and gives this advice.
+/// Checks that `log verify` finds corruption, and gives this advice.
 #[track_caller]
 fn advises(dir: &Path, advice: &str) {
     let output = run(&["log", "verify", dir.to_str().unwrap()]);
@@ -135,7 +138,7 @@ async fn verify_names_all_damaged_files_and_its_advice_fits() {
     advises(&dir, "copy the directory, and try to start");
     fs::rename(&aside, &data).unwrap();
 
-    // A node starts with a damaged value, but not without the keys.
+    // A node starts with a corrupt value, but not without the keys.
     for (at, advice) in [
         (5000, "copy the directory"),
         (5000, "Then start the node"),
@@ -148,8 +151,11 @@ async fn verify_names_all_damaged_files_and_its_advice_fits() {
 
     let damaged = damage_all(&dir);
     let verdict: Value = serde_json::from_slice(&run(&verify).stdout).unwrap();
-    let named = verdict["error"]["files"].as_array().unwrap().iter();
-    let named = named.map(|file| file["name"].as_str().unwrap().to_owned());
+    let named = verdict["error"]["files"]
+        .as_array()
+        .unwrap()
+        .iter()
+        .map(|file| file["name"].as_str().unwrap().to_owned());
     assert_eq!(named.collect::<BTreeSet<_>>(), damaged);
     advises(&dir, "so restore a backup");
 }
@@ -165,7 +171,7 @@ async fn a_running_node_repairs_and_counts_damage_in_all_its_files() {
 
     let damaged = damage_all(&dir);
     let checked = check(&client, &address).await;
-    // The node may find and repair the file `members` before the check begins.
+    // The node may find and repair the file `members` before the scrub begins.
     let named = checked.damaged_files.into_iter().map(|file| file.name);
     let named: BTreeSet<_> = named.chain(["members".to_owned()]).collect();
     assert_eq!(named, damaged);
@@ -173,7 +179,7 @@ async fn a_running_node_repairs_and_counts_damage_in_all_its_files() {
         assert_eq!(repairs(&address, kind), count, "{kind:?}");
     }
 
-    // Further damage does not have to wait.
+    // Further corruption is repaired without a delay.
     flip(&files(&dir, ".snap")[0], 100);
     assert_eq!(check(&client, &address).await.repaired, 1);
 

@@ -1,4 +1,4 @@
-//! HTTP on the node's port.
+//! HTTP on the node's port: the JSON status, health checks, and the validation of requests.
 
 use std::error::Error;
 use std::io::{Read, Write};
@@ -18,18 +18,18 @@ use crate::nodes::{Nodes, found};
 /// How long a node waits for the head of a request, and for its own loop. It is not a setting.
 const NODE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// A parsed answer. The head is in lower case.
+/// A parsed response. The head is in lower case.
 pub(crate) struct Answer {
     pub(crate) status: u16,
     pub(crate) head: String,
     pub(crate) body: String,
 }
 
-/// Sends hostile bytes, and returns the answer up to the end of the connection.
+/// Sends hostile bytes, and returns the response up to the end of the connection.
 fn ask_raw(address: &str, request: &[u8]) -> String {
     let mut stream = TcpStream::connect(address).unwrap();
     stream.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
-    // The node may refuse the request before it has all of it.
+    // The node may reject the request before it has all of it.
     let _ = stream.write_all(request);
     let mut answer = Vec::new();
     let _ = stream.read_to_end(&mut answer);
@@ -107,14 +107,14 @@ async fn the_json_status_extends_that_of_the_command_line() {
     let answer = until(&address, "/status.json", is_measured).await;
     assert_eq!(answer.status, 200);
     assert!(answer.head.contains("content-type: application/json"));
-    let mut row: Value = serde_json::from_str(&answer.body).unwrap();
-    let row = row.as_object_mut().unwrap();
+    let mut document: Value = serde_json::from_str(&answer.body).unwrap();
+    let row = document.as_object_mut().unwrap();
     let term = row["term"].as_u64().unwrap();
     assert_eq!(row.remove("election_timeout_ms"), Some(json!(500)));
     assert_eq!(row.remove("election_in_ms"), Some(Value::Null));
     // The membership is entry 1 of term 1; then the leader's first entry.
     assert_eq!(row.remove("recent"), Some(json!([[1, 1], [2, term]])));
-    // These may have changed since.
+    // These fields may have changed since the first status.
     for changing in ["syncs", "disk_bytes"] {
         assert!(row.remove(changing).is_some_and(|value| value.is_u64()));
     }
@@ -174,7 +174,7 @@ async fn requests_that_break_a_rule_are_refused() {
                 answer.body.is_empty(),
                 line.starts_with("HEAD") || status == 431
             );
-            // The HTTP library itself answers with status 431.
+            // The HTTP library itself responds with status 431.
             for header in [
                 "cache-control: no-store",
                 "x-content-type-options: nosniff",
@@ -252,7 +252,7 @@ async fn a_node_answers_under_the_added_host_names() {
     .unwrap();
 }
 
-/// Repeats a request until the answer is as wanted.
+/// Repeats a GET request until the response satisfies `wanted`.
 pub(crate) async fn until(
     address: &str,
     path: &'static str,
@@ -287,7 +287,7 @@ async fn a_node_without_a_leader_is_live_but_not_ready() {
     nodes.again(2).await;
     nodes.again(3).await;
 
-    // Followers answer linearizable reads too.
+    // Followers serve linearizable reads too.
     for address in cluster.values() {
         let ready = until(address, "/readyz?verbose", |answer| answer.status == 200).await;
         let last_checks = "[+]linearizable_read ok\n[+]forwarding ok\nok\n";
@@ -337,7 +337,7 @@ async fn a_node_without_a_leader_is_live_but_not_ready() {
     .unwrap();
 }
 
-/// Probes would restart it.
+/// If the check failed, liveness probes would restart the node.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_that_waits_for_others_passes_the_serializable_check() {
     let mut nodes = Nodes::new(3);

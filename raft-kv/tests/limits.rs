@@ -1,5 +1,5 @@
 //! One client of our protocol goes beyond a limit of `docs/limits.md`, while a bystander keeps
-//! working. Both use plain connections, because our client would hide a refusal by retrying.
+//! working. Both use plain connections, because our client would hide a rejection by retrying.
 
 use std::time::Duration;
 
@@ -126,7 +126,8 @@ async fn start() -> (Nodes, Connection, Connection) {
     (nodes, greedy, bystander)
 }
 
-/// Sends the header of a frame that a `Link` would refuse to send. Returns why the connection ends.
+/// Sends the header of an oversized frame, which a `Link` would not send. Returns why the
+/// connection ends.
 async fn announce_frame(address: &str, body_bytes: u32) -> CloseReason {
     let now = Duration::ZERO;
     let config = patient_network().into();

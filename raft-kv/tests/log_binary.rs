@@ -1,4 +1,4 @@
-//! `raft-kv log`, with the log of a real node that was stopped, killed or damaged.
+//! `raft-kv log`, with the log of a real node that was stopped or killed, and with corrupt logs.
 
 use std::fs;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
@@ -71,8 +71,7 @@ fn dump(dir: &Path, more: &[&str]) -> (Option<i32>, Vec<Value>) {
     let output = run(&[&["log", "dump", &dir, "-o", "json"], more].concat());
     let said = String::from_utf8(output.stdout).unwrap();
     assert!(!said.contains(SECRET), "{said}");
-    let lines = said.lines();
-    let lines = lines.map(|line| serde_json::from_str(line).unwrap());
+    let lines = said.lines().map(|line| serde_json::from_str(line).unwrap());
     (output.status.code(), lines.collect())
 }
 
@@ -217,7 +216,7 @@ fn state(dir: &Path) -> Vec<(PathBuf, i64, i64, Vec<u8>)> {
     files
 }
 
-/// Runs the program as a user who may only read.
+/// Runs the binary as a user who may only read.
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn inspecting_a_log_needs_no_write_permission_and_changes_nothing() {
     let killed = Stopped::by(Signal::KILL).await;
@@ -290,7 +289,7 @@ fn inspecting_a_missing_log_creates_nothing() {
         refused(&["log", verb], 2, &["<DIR>", &help]);
         refused(&["log", verb, &empty, "-o", "xml"], 2, &["xml"]);
     }
-    // Without a command, the program prints its help.
+    // Without a command, the binary prints its help.
     for (words, command) in [(&["log"][..], "  verify "), (&[], "  check-config ")] {
         let output = run(words);
         let help = String::from_utf8_lossy(&output.stderr);
@@ -309,7 +308,7 @@ fn inspecting_a_missing_log_creates_nothing() {
     assert!(!Path::new(&missing).exists());
 }
 
-/// The program cannot know what the commands of other state machines mean.
+/// The binary cannot know what the commands of other state machines mean.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn commands_of_other_state_machines_are_listed_as_bytes() {
     let home = tempfile::tempdir().unwrap();
@@ -332,8 +331,9 @@ async fn commands_of_other_state_machines_are_listed_as_bytes() {
     assert_eq!(status, Some(0), "{lines:?}");
     assert!(lines.iter().all(|line| line["problem"].is_null()));
     let commands = entries(&lines, "command");
-    let commands = commands.iter().filter(|line| line["operation"] == "custom");
     let shown: Vec<_> = commands
+        .iter()
+        .filter(|line| line["operation"] == "custom")
         .map(|line| (line["bytes"].clone(), line["hex"].clone()))
         .collect();
     assert_eq!(
@@ -342,7 +342,7 @@ async fn commands_of_other_state_machines_are_listed_as_bytes() {
     );
 }
 
-/// The log of another program is intact, but does not belong to a node.
+/// The log of another application is intact, but does not belong to a node.
 #[test]
 fn a_log_of_another_program_is_intact_but_not_accepted() {
     let home = tempfile::tempdir().unwrap();

@@ -16,7 +16,7 @@ fn docs(name: &str) -> PathBuf {
     package.parent().unwrap().join("docs").join(name)
 }
 
-/// Names and types in the output.
+/// Returns the name and type of each metric in the output of `/metrics`.
 fn declared(text: &str) -> BTreeMap<String, String> {
     let types = text.lines().filter_map(|line| line.strip_prefix("# TYPE "));
     types
@@ -25,7 +25,7 @@ fn declared(text: &str) -> BTreeMap<String, String> {
         .collect()
 }
 
-/// Names and types in docs/metrics.md.
+/// Returns the name and type of each metric in docs/metrics.md.
 fn described() -> BTreeMap<String, String> {
     let text = std::fs::read_to_string(docs("metrics.md")).unwrap();
     let mut kinds = BTreeMap::new();
@@ -57,8 +57,9 @@ async fn metrics_of_a_leader() -> String {
     client.get("1").await.unwrap();
     let answer = found(async || {
         let address = client.leader().await?.address;
-        let answer = spawn_blocking(move || get(&address, "/metrics")).await;
-        let answer = answer.unwrap();
+        let answer = spawn_blocking(move || get(&address, "/metrics"))
+            .await
+            .unwrap();
         // A round trip is measured with the next heartbeat.
         let measured = answer
             .body
@@ -114,7 +115,7 @@ fn promtool(arguments: &[&str], input: &str) -> Output {
     child.wait_with_output().unwrap()
 }
 
-/// It must accept all of our names. It dislikes some of etcd's names, which cannot change.
+/// promtool must accept all of our names. It dislikes some of etcd's names, which cannot change.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs promtool"]
 async fn promtool_accepts_the_metrics() {

@@ -1,4 +1,4 @@
-//! A state machine with its own encoding, through the handle.
+//! Embedded nodes with a custom `StateMachine`, used through `NodeHandle`.
 
 use std::collections::BTreeMap;
 use std::io::{self, Read};
@@ -89,8 +89,10 @@ async fn commands_are_replicated_and_survive_a_restart() {
             assert_eq!(count(node.propose("+++").await), before + 3);
             // Nodes with other state machines serve HTTP too.
             let address = config.listen.clone();
-            let status = tokio::task::spawn_blocking(move || get(&address, "/status.json"));
-            let status = status.await.unwrap().body;
+            let status = tokio::task::spawn_blocking(move || get(&address, "/status.json"))
+                .await
+                .unwrap()
+                .body;
             let status: serde_json::Value = serde_json::from_str(&status).unwrap();
             assert_eq!(status["id"], config.id);
         }
@@ -119,7 +121,7 @@ async fn commands_are_checked_before_they_reach_the_log() {
     let invalid = RequestError::Invalid("nothing to add".into());
     assert_eq!(nodes[1].propose("").await, Err(NodeError::Refused(invalid)));
 
-    // A client of the key-value store learns why it gets no answer, but it can check the cluster.
+    // A client of the key-value store learns why its requests fail, but it can check the cluster.
     let client = client_of(&configs[0].listen);
     let refused = client.put("a", "1").await.unwrap_err();
     assert!(matches!(refused, WriteError::Refused(_)), "{refused}");
@@ -129,7 +131,7 @@ async fn commands_are_checked_before_they_reach_the_log() {
     assert_eq!(nodes[0].read(|counter| counter.0).await, Ok(length));
 }
 
-/// If it were sent, an attempt without a response would make its outcome unknown.
+/// If the command were sent, an attempt without a response would make its outcome unknown.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_oversized_command_is_refused_without_a_leader() {
     let home = tempfile::tempdir().unwrap();
@@ -168,8 +170,9 @@ async fn a_wiped_member_bootstraps_no_second_cluster() {
     configs[1].cluster.clear();
     configs[1].join = true;
     let first = start(&configs[..1], Counter::default).await.remove(0);
-    let second = NodeHandle::start_without_waiting(configs[1].clone(), Counter::default()).await;
-    let second = second.unwrap();
+    let second = NodeHandle::start_without_waiting(configs[1].clone(), Counter::default())
+        .await
+        .unwrap();
     let learner = MemberChange::add(NodeId(2), &configs[1].listen, JoinAs::Learner);
     first.control().change_members(learner).await.unwrap();
     second.ready().await.unwrap();
@@ -177,11 +180,12 @@ async fn a_wiped_member_bootstraps_no_second_cluster() {
     drop(first);
     std::fs::remove_dir_all(&configs[0].data_dir).unwrap();
 
-    // It waits longer for the others, because this machine may be busy.
+    // The wiped node waits longer for the others, because this machine may be busy.
     let mut restarted = configs[0].clone();
     restarted.election_timeout = Duration::from_secs(5);
     restarted.heartbeat = Duration::from_millis(500);
-    // Without this, it would not wait at all, because only this machine can reach it.
+    // Without an advertised address, the node would not wait at all, because only this machine can
+    // reach it.
     restarted.advertise = Some(configs[0].listen.clone());
     let wiped = NodeHandle::start_without_waiting(restarted, Counter::default()).await;
     let exit = wiped.unwrap().ended().await;

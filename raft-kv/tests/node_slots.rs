@@ -17,7 +17,10 @@ thread_local! {
 /// Waits until the current test has a slot.
 pub(crate) fn wait_for_slot() {
     // The thread of a test has the test's name. Its other threads must not wait for a second slot.
-    if thread::current().name().is_some_and(|it| it.contains("::")) {
+    if thread::current()
+        .name()
+        .is_some_and(|name| name.contains("::"))
+    {
         SLOT.with(|_| ());
     }
 }

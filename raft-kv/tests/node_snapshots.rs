@@ -124,7 +124,7 @@ async fn write_until_compacted(nodes: &Nodes, index: u64) -> usize {
     written
 }
 
-/// Waits until the status of a node is as wanted.
+/// Waits until the status of a node satisfies `is_wanted`.
 #[track_caller]
 fn until(
     node: &NodeHandle<Lines>,
@@ -190,7 +190,7 @@ async fn a_returning_node_receives_a_snapshot_and_all_restart_from_snapshots() {
     stop_all(nodes).await;
 }
 
-/// The leader's snapshot is damaged on the disk, which it notices when a follower refuses it. It
+/// The leader's snapshot is corrupt on the disk, which it notices when a follower rejects it. It
 /// takes a new one of the same state, even without further writes, and the follower receives that.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow; use cargo xtask test"]
@@ -213,7 +213,7 @@ async fn a_leader_replaces_a_damaged_snapshot() {
         assert_eq!(node.read(|lines| lines.count).await, Ok(written));
     }
 
-    // Any of them may lead.
+    // Either node may be the leader.
     spoil(&configs[0].data_dir);
     spoil(&configs[1].data_dir);
     nodes.insert(3, start(&configs[2]).await);
@@ -270,8 +270,10 @@ async fn a_missing_snapshot_can_be_put_back() {
             }
         };
         move_snapshots(&config.data_dir, home.path());
-        let error = NodeHandle::start_without_waiting(config.clone(), Lines::default()).await;
-        let error = error.unwrap_err().to_string();
+        let error = NodeHandle::start_without_waiting(config.clone(), Lines::default())
+            .await
+            .unwrap_err()
+            .to_string();
         assert!(error.contains("put the file back"), "{error}");
         move_snapshots(home.path(), &config.data_dir);
         nodes.insert(config.id, start(config).await);
@@ -281,7 +283,7 @@ async fn a_missing_snapshot_can_be_put_back() {
     stop_all(nodes).await;
 }
 
-/// No other node could help this one after a restart.
+/// With a single node, no other member could repair the files after a restart.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_running_node_replaces_damaged_files_from_its_memory() {
     let home = tempfile::tempdir().unwrap();

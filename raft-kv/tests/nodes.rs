@@ -1,4 +1,4 @@
-//! Real nodes in this process, and ways to wait for them.
+//! Test harness: clusters of real nodes in this process, and functions that wait with a timeout.
 
 use std::collections::BTreeMap;
 use std::panic::Location;
@@ -23,15 +23,15 @@ pub(crate) use xtask_fixtures::timeouts::{WAIT_TIMEOUT, patient_network};
 /// to learn the reason.
 pub(crate) const SHORT_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Waits for something that must happen.
+/// Awaits a future, and panics if it takes longer than [`WAIT_TIMEOUT`].
 #[track_caller]
 pub(crate) fn soon<T>(what: impl IntoFuture<Output = T>) -> impl Future<Output = T> {
     let place = Location::caller();
     let limited = timeout(WAIT_TIMEOUT, what);
-    async move { (limited.await).unwrap_or_else(|_| panic!("waited in vain at {place}")) }
+    async move { (limited.await).unwrap_or_else(|_| panic!("timed out waiting at {place}")) }
 }
 
-/// Looks for something until it is there.
+/// Polls `find` until it returns `Some`, and panics after [`WAIT_TIMEOUT`].
 #[track_caller]
 pub(crate) fn found<T>(mut find: impl AsyncFnMut() -> Option<T>) -> impl Future<Output = T> {
     soon(async move {
@@ -58,12 +58,12 @@ pub(crate) fn patient() -> Options {
     options
 }
 
-/// A patient client that knows one address.
+/// Returns a client with long timeouts that knows one address.
 pub(crate) fn client_of(address: &str) -> Client {
     Client::connect([address], patient()).unwrap()
 }
 
-/// Why the leader refuses an operator's request.
+/// Returns the reason for which the leader rejects an admin request.
 pub(crate) async fn refusal(client: &Client, admin: Admin) -> String {
     let hasty = client.timeout(SHORT_TIMEOUT);
     found(
@@ -79,10 +79,10 @@ pub(crate) async fn refusal(client: &Client, admin: Admin) -> String {
     .await
 }
 
-/// Whether the problems in a status are none, apart from a slow disk. One stall can cause that.
+/// Whether a status has no problems, apart from a slow disk. One stall can cause that.
 pub(crate) fn is_well(status: &NodeStatus) -> bool {
     let mut problems = status.problems.iter();
-    problems.all(|it| it.kind == ProblemKind::DiskSlow)
+    problems.all(|problem| problem.kind == ProblemKind::DiskSlow)
 }
 
 pub(crate) async fn stop(server: &Server) {
@@ -175,7 +175,7 @@ impl Nodes {
         config(self.home.path(), id, &self.cluster).into()
     }
 
-    /// Starts a node, after the end of an earlier one with its id. Returns its address.
+    /// Starts a node, after stopping a running node with the same id. Returns its address.
     pub(crate) async fn run(&mut self, config: ServerConfig) -> String {
         let id = config.node.id;
         self.stop(id).await;
@@ -219,9 +219,9 @@ impl Nodes {
         until(async || {
             let leader = &self.cluster[&self.leader(client).await];
             let status = client.status(leader).await;
-            status.is_ok_and(|it| {
-                it.cluster_version == CLUSTER_VERSION_MAX
-                    && it.toolkit_version == Release::default().toolkit_version_max
+            status.is_ok_and(|status| {
+                status.cluster_version == CLUSTER_VERSION_MAX
+                    && status.toolkit_version == Release::default().toolkit_version_max
             })
         })
         .await;

@@ -1,4 +1,5 @@
-//! This release meets the clients, nodes and files of a simulated successor, and a client of 0.1.0.
+//! Compatibility with the clients, nodes and files of a simulated next release, and with a client
+//! of 0.1.0.
 
 use std::path::Path;
 
@@ -135,7 +136,7 @@ async fn a_newer_backup_is_kept_and_its_checksums_are_verified() {
         "{error}"
     );
 
-    // This is long after the version, at which a reader stops.
+    // The flipped byte is long after the version field, at which a reader stops.
     let mut bytes = std::fs::read(&file).unwrap();
     bytes[1_000_000] ^= 1;
     std::fs::write(&file, bytes).unwrap();

@@ -1,4 +1,4 @@
-//! The store's tools for stopped nodes, on the state of another program.
+//! Backup, restore and recovery with the store's tools, for the state of another application.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;

@@ -1,4 +1,4 @@
-//! Clusters of real processes, as the client library and the metrics show them.
+//! Test harness: clusters of real processes, observed through the client library and the metrics.
 #![allow(dead_code, reason = "without the etcd API, the tests need less of it")]
 
 use std::path::PathBuf;
@@ -18,7 +18,7 @@ use crate::nodes::{found, patient};
 /// The longest round trip that `docs/operations/install.md` allows for the default settings.
 pub(crate) const ROUND_TRIP_MAX: Duration = Duration::from_millis(300);
 
-/// Dropping this kills the processes.
+/// A cluster of `raft-kv` processes. Dropping it kills them.
 pub(crate) struct Processes {
     pub(crate) local: LocalCluster,
     pub(crate) home: TempDir,
@@ -35,7 +35,8 @@ impl Processes {
         Self::new(1).started().await
     }
 
-    /// Starts three nodes behind the forwarder, and waits for a leader. Clients have no distance.
+    /// Starts three nodes behind the forwarder, and waits for a leader. Only the links between
+    /// nodes have latency.
     pub(crate) async fn apart(round_trip: Duration) -> Self {
         Self::prepare(3, Some(round_trip)).started().await
     }

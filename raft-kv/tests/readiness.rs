@@ -1,4 +1,4 @@
-//! Checks that must predict what the node will do: `/readyz`, and `check-config`.
+//! Readiness checks: `/readyz` and `check-config` must predict whether the node will work.
 
 use std::collections::BTreeMap;
 
@@ -14,7 +14,8 @@ use crate::binary;
 use crate::nodes::{soon, until};
 use crate::tls::Nodes;
 
-/// Passes connections to `target`. When this is dropped, only the open connections continue.
+/// Forwards connections to `target`. After this future is dropped, only the open connections
+/// continue.
 async fn proxy(listener: TcpListener, target: String) {
     while let Ok((mut near, _)) = listener.accept().await {
         if let Ok(mut far) = TcpStream::connect(&target).await {

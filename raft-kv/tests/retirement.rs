@@ -1,4 +1,4 @@
-//! A restored cluster retires its predecessor, and nobody else can.
+//! Retirement: a restored cluster halts the nodes of its predecessor, and nobody else can.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -69,7 +69,8 @@ impl Disaster {
         soon(self.old.running.remove(&id).unwrap().ended()).await
     }
 
-    /// Waits until an old node reports this refusal. Then both must still serve.
+    /// Waits until an old node reports this connection refusal. Then both old nodes must still
+    /// serve.
     async fn assert_survives(&mut self, refusal: &str) {
         until(async || {
             let mut statuses = String::new();
@@ -80,7 +81,7 @@ impl Disaster {
         })
         .await;
 
-        // Each tick looks at the refusals, and the node needs a tick to miss its quorum.
+        // Each tick looks at the connection refusals, and the node needs a tick to miss its quorum.
         self.old.stop(3).await;
         let survivor = &self.old.running[&2];
         until(async || survivor.status().await.unwrap().leader.is_none()).await;
@@ -138,7 +139,7 @@ async fn old_nodes_that_return_are_retired_until_an_operator_undoes_it() {
         client
             .get("after the backup")
             .await
-            .is_ok_and(|it| it.kv.is_some())
+            .is_ok_and(|reply| reply.kv.is_some())
     })
     .await;
     stop(&successor).await;
@@ -230,7 +231,8 @@ async fn nothing_is_retired_without_tls() {
     stop(&successor).await;
 }
 
-/// The node cannot tell this refusal from one that it got without TLS, before access was closed.
+/// The node cannot tell this connection refusal from one that it got without TLS, before
+/// authentication was enabled.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow; use cargo xtask test"]
 async fn a_node_that_migrates_to_tls_believes_no_refusal_even_with_closed_access() {

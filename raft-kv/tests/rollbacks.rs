@@ -22,7 +22,10 @@ async fn replicate(cluster: &Processes, id: u8, value: &'static str) {
 
     until(async || {
         let overview = raft_kv::client::raw::overview(&client).await;
-        let member = overview.members.iter().find(|it| it.id == Some(id.into()));
+        let member = overview
+            .members
+            .iter()
+            .find(|member| member.id == Some(id.into()));
         member.is_some_and(|member| overview.lag(member) == Some(0))
     })
     .await;

@@ -1,4 +1,4 @@
-//! The program `raft-kv serve`: flags, error messages, exit statuses, and the way it stops.
+//! The command `raft-kv serve`: flags, error messages, exit statuses, and shutdown.
 
 use std::fs;
 use std::io::{BufRead, BufReader, ErrorKind, Write};
@@ -77,8 +77,9 @@ fn invalid_flags_cause_exit_status_2() {
         ),
     ] {
         let flags = flags.replace("GOOD", good);
-        let words = flags.split_whitespace();
-        let words = words.map(|word| word.replace("DIR", dir.to_str().unwrap()));
+        let words = flags
+            .split_whitespace()
+            .map(|word| word.replace("DIR", dir.to_str().unwrap()));
         refused_with(&Vec::from_iter(words), 2, &[says]);
     }
     let all = [
@@ -151,7 +152,7 @@ fn an_error_in_the_file_names_the_file_and_the_option() {
     }
 }
 
-/// Without a file for its log, the node would stop.
+/// The node would stop if connections left it no file descriptor for its log.
 #[test]
 fn connections_leave_files_for_the_log() {
     let home = tempfile::tempdir().unwrap();
@@ -243,7 +244,7 @@ fn variables_of_etcd_cause_warnings_without_their_values() {
     let warning = node.says("ETCD_CLIENT_CERT_AUTH is ignored");
     assert!(warning.contains("--tls-dir"), "{warning}");
 
-    // These fail, because they have only the variables of etcd.
+    // These commands fail, because they have only the variables of etcd.
     for verb in ["serve", "check-config"] {
         let output = command().arg(verb).envs(variables).output().unwrap();
         let said = String::from_utf8(output.stderr).unwrap();
@@ -402,7 +403,7 @@ fn an_unusable_data_directory_causes_exit_status_3() {
         &["belongs to node 1", "node 2"],
     );
 
-    // A directory of another program.
+    // A directory of another application.
     let foreign = home.path().join("photos");
     fs::create_dir(&foreign).unwrap();
     fs::write(foreign.join("cat.jpg"), "cat").unwrap();
@@ -411,7 +412,7 @@ fn an_unusable_data_directory_causes_exit_status_3() {
     let file = foreign.join("cat.jpg");
     refused_with(&alone(&file, port()), 3, &[file.to_str().unwrap()]);
 
-    // A damaged log. It was closed cleanly, so every byte of it must be there.
+    // A corrupt log. It was closed cleanly, so every byte of it must be there.
     let mut damaged = 0;
     let mut files = Vec::new();
     for file in fs::read_dir(&dir).unwrap().map(Result::unwrap) {
@@ -547,8 +548,8 @@ fn a_failed_sync_causes_exit_status_3() {
     panic!("it never leads");
 }
 
-/// Its open files still work, so it would go on and acknowledge writes that no restart finds.
-/// F-O15.
+/// The node's open files still work, so it could go on and acknowledge writes that no restart
+/// finds. F-O15.
 #[test]
 fn a_lost_data_directory_causes_exit_status_3() {
     let home = tempfile::tempdir().unwrap();
@@ -689,8 +690,8 @@ fn the_supervisor_is_notified_of_each_state() {
         until("WATCHDOG=1");
         node.signal(Signal::TERM);
         let more = until("STOPPING=1");
-        // They come every 100 ms. The node does not send those that it missed during the pause:
-        // they could fill the queue of the socket.
+        // Watchdog resets come every 100 ms. The node does not send those that it missed during the
+        // pause: they could fill the queue of the socket.
         let resets = more.iter().filter(|message| *message == "WATCHDOG=1");
         let resets_max = continued.elapsed().as_millis() / 100 + 1;
         assert!(resets.count() as u128 <= resets_max, "{more:?}");

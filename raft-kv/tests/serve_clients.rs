@@ -113,7 +113,7 @@ async fn a_leader_at_its_data_limit_refuses_commands_that_add_data() {
     nodes.stop_all().await;
 }
 
-/// The node has no room for all replies at the same time, so the client repeats some reads.
+/// The node has no capacity for all replies at the same time, so the client repeats some reads.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow; use cargo xtask test"]
 async fn more_large_values_than_there_is_room_for_arrive() {
@@ -157,7 +157,7 @@ async fn a_connection_is_closed_when_a_response_cannot_be_sent() {
     nodes.stop_all().await;
 }
 
-/// Otherwise, their requests would wait until the whole shutdown has ended.
+/// If the clients stayed connected, their requests would wait until the whole shutdown has ended.
 #[cfg(feature = "etcd")]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "runs alone; use cargo xtask test"]
@@ -208,11 +208,11 @@ async fn nodes_notify_their_clients_of_a_new_leader() {
     nodes.stop_all().await;
 }
 
-/// So clients can continue their watches on another node at once, without waiting for the
+/// Ending the watches lets clients continue on another node at once, without waiting for the
 /// connection to close.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_that_stops_ends_its_watches() {
-    // A node refuses watches before its cluster is formed.
+    // A node rejects watches before its cluster is formed.
     let (mut nodes, _client) = Nodes::working(1).await;
     let mut link = connect(&nodes.cluster[&1], 1 << 20).await;
     let watch = Request::App(KvRequest::Watch(Watch {

@@ -19,7 +19,7 @@ use crate::nodes::{
     Nodes, SHORT_TIMEOUT, client_of, is_well, patient, patient_network, refusal, soon, stop, until,
 };
 
-/// Asks the node at an address for its status until `what` is true for its error.
+/// Polls the status of the node at `address` until the text of its problems satisfies `what`.
 async fn until_it_says(client: &Client, address: &str, what: impl Fn(&str) -> bool) {
     until(async || what(&client.status(address).await.unwrap().problems_text())).await;
 }
@@ -194,7 +194,7 @@ async fn a_wiped_node_does_not_start_and_the_others_continue() {
     nodes.stop_all().await;
 }
 
-/// A node with a new data directory, which answers handshakes and nothing else.
+/// Simulates node 2 with a new data directory, which completes handshakes and does nothing else.
 pub(crate) async fn new_node_2(address: &str) -> Listener {
     let identity = ProcessIdentity {
         node: 2,
@@ -228,7 +228,7 @@ async fn a_replaced_member_is_not_reported_as_wiped() {
         }
     });
     raw::admin(&client, add).await.unwrap();
-    // The nodes check this at every tick.
+    // The nodes check for wiped members at every tick.
     for _ in 0..50 {
         for node in nodes.running.keys() {
             let error = client
@@ -247,7 +247,7 @@ async fn a_replaced_member_is_not_reported_as_wiped() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn all_members_notice_that_a_node_has_stopped() {
     let (mut nodes, client) = Nodes::working(3).await;
-    // Only the leader sends messages to a follower. The other follower has to notice it too.
+    // Only the leader sends messages to a follower. The other follower has to notice the stop too.
     let leader = nodes.leader(&client).await;
     let stopped = 1 + leader % 3;
     nodes.stop(stopped).await;
@@ -260,8 +260,8 @@ async fn all_members_notice_that_a_node_has_stopped() {
     nodes.stop_all().await;
 }
 
-/// As soon as a member connects to it, it learns that it cannot start. So it may stop before it has
-/// connected to any other node.
+/// As soon as a member connects to a wiped node, the node learns that it cannot start. So it may
+/// stop before it has connected to any other node.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_wiped_node_that_stops_at_once_is_reported() {
     let (mut nodes, client) = Nodes::working(3).await;
@@ -277,7 +277,7 @@ async fn a_wiped_node_that_stops_at_once_is_reported() {
     nodes.stop_all().await;
 }
 
-/// The advice for a voter would add it again as an ordinary learner.
+/// The advice for a wiped voter would add the standby again as an ordinary learner.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_status_says_that_the_leader_adds_a_wiped_standby_again() {
     let (mut nodes, client) = Nodes::working(1).await;
@@ -304,7 +304,7 @@ async fn the_status_says_that_the_leader_adds_a_wiped_standby_again() {
     nodes.stop_all().await;
 }
 
-/// The other members cannot report this, because they talk to the real member.
+/// The other members cannot report the duplicate, because they talk to the real member.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow; use cargo xtask test"]
 async fn a_second_process_with_a_members_id_reports_why_it_waits() {
@@ -315,9 +315,9 @@ async fn a_second_process_with_a_members_id_reports_why_it_waits() {
     let second = Server::start(second).await.unwrap();
     let address = second.local_addr().to_string();
     let expected = "another process already runs as node 2";
-    // The node learns it when it has connected to one of the others.
+    // The node learns of the duplicate when it has connected to one of the others.
     until_it_says(&client, &address, |error| error.contains(expected)).await;
-    // They must not take the real member for lost.
+    // The members must not consider the real member lost.
     for address in nodes.cluster.values() {
         let status = raw::status(&client, address).await.unwrap();
         assert!(is_well(&status), "{status:?}");
@@ -327,7 +327,7 @@ async fn a_second_process_with_a_members_id_reports_why_it_waits() {
     nodes.stop_all().await;
 }
 
-/// Somebody has given a new node the id of a member.
+/// An operator has given a new node the id of a running member.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow; use cargo xtask test"]
 async fn a_member_that_answers_is_not_replaced_by_mistake() {
@@ -356,7 +356,7 @@ async fn a_member_that_answers_is_not_replaced_by_mistake() {
     };
     assert!(impostor(&address).await);
     raw::admin(&client, add(true)).await.unwrap();
-    // Now the old one is the impostor.
+    // Now the old node is the impostor.
     until(async || impostor(&nodes.cluster[&id]).await).await;
     stop(&other).await;
     nodes.stop_all().await;

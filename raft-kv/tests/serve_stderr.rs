@@ -17,7 +17,7 @@ fn start(arguments: &[String], stderr: PipeWriter) -> Node {
     Node::spawn(command.stderr(stderr))
 }
 
-/// Waits until the node has answered a write.
+/// Waits until the node has acknowledged a write.
 fn write(port: u16) {
     let runtime = tokio::runtime::Runtime::new().unwrap();
     runtime.block_on(async {
@@ -52,7 +52,7 @@ fn clients_cannot_fill_the_log() {
     let port = port();
     let node = crate::binary::start(&alone(&home.path().join("n1"), port));
     write(port);
-    // A ping has 8 bytes of data. The flag says whether it is an answer.
+    // A ping has 8 bytes of data. The flag says whether it is a response.
     let ping = |flag| [&[0, 0, 8, 6, flag, 0, 0, 0, 0][..], b"whatever"].concat();
     let mut frames = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0".to_vec();
     frames.extend(ping(1).repeat(1000));
@@ -94,8 +94,9 @@ fn dropped_log_lines_are_counted_and_the_last_ones_are_kept() {
         let _ = stranger.write_all(&[b'?'; 64]);
     }
     let mut lines = BufReader::new(reader).lines().map(Result::unwrap);
-    let says_so = lines.find(|line| line.contains("log lines were dropped"));
-    let says_so = says_so.unwrap();
+    let says_so = lines
+        .find(|line| line.contains("log lines were dropped"))
+        .unwrap();
     assert!(
         says_so.contains("dropped=") && says_so.contains("ERROR"),
         "{says_so}"

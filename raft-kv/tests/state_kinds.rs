@@ -1,4 +1,4 @@
-//! The program, with the data directory of another kind of state, or of another release.
+//! The `raft-kv` binary rejects data directories of another kind of state, or of another release.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -15,9 +15,11 @@ use crate::node_embedded::{self, Counter};
 use crate::nodes::{configs, restore_node, stop_node};
 
 fn contents(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
-    let paths = fs::read_dir(dir).unwrap().map(|it| it.unwrap().path());
+    let paths = fs::read_dir(dir)
+        .unwrap()
+        .map(|entry| entry.unwrap().path());
     paths
-        .map(|it| (it.clone(), fs::read(it).unwrap()))
+        .map(|path| (path.clone(), fs::read(path).unwrap()))
         .collect()
 }
 
@@ -134,7 +136,7 @@ fn other_versions_are_refused_without_a_snapshot_and_despite_damage() {
         options.segment_bytes = 1 << 20;
         Log::open(&dir, options).unwrap().0.close().unwrap();
 
-        // The reason follows the name at once, so nothing blames damage or another program.
+        // The reason follows the name at once, so nothing blames corruption or another application.
         is_neither_served_nor_recovered(
             &dir,
             &format!("node: directory identity: format {reason}"),

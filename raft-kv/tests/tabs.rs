@@ -1,4 +1,4 @@
-//! The tabs of the status page that show keys and locks, as HTTP clients see them.
+//! The tabs of the web UI that show keys and locks, as HTTP clients see them.
 
 use std::time::Duration;
 
@@ -46,7 +46,7 @@ impl Store {
         answer.body
     }
 
-    /// The page at a path, and all that its links with this label lead to.
+    /// Returns the page at `path`, and all pages that follow through the links with `label`.
     fn pages(&self, path: &str, label: &str) -> Vec<String> {
         let mut pages = vec![self.page(path)];
         while let Some(next) = link(pages.last().unwrap(), label) {
@@ -217,7 +217,7 @@ async fn a_lock_has_its_holder_and_its_queue_in_the_order_of_arrival() {
         .await
         .unwrap();
 
-    // Its key is not the last one in byte order, but it arrives last.
+    // The waiter's key is not the last one in byte order, but it arrives last.
     let key = lock_queue::key(b"jobs/nightly", 1, early.id());
     client.put(key, "host-b").lease(&early).await.unwrap();
     client
@@ -345,8 +345,8 @@ pub(crate) mod rights {
     use crate::access::{change, known, user};
     use crate::tls;
 
-    /// Asks with the certificate in a directory, or else with a token. Follows redirections.
-    /// Returns the page with its status at the end.
+    /// Fetches a page with `token` if there is one, or else with the certificate in a directory.
+    /// Follows redirections. Returns the page with its status at the end.
     pub(crate) fn fetch(
         address: &str,
         path: &str,
@@ -429,7 +429,7 @@ pub(crate) mod rights {
         })
         .await;
 
-        // While access is open, the tabs already keep to the grants.
+        // While authentication is disabled, the tabs already keep to the grants.
         let address = &nodes.cluster[&1];
         let as_web = |path: &str| fetch(address, path, &certificates, Some(&token));
         let is_limited = |page: String| page.ends_with("200") && tree(&page) == "app/ 2 shared/ 2";
@@ -445,10 +445,11 @@ pub(crate) mod rights {
             crate::nodes::found(page).await
         };
 
-        // The start page leads to the keys, once the node has learned that access is closed.
+        // The start page leads to the keys, once the node has learned that authentication is
+        // enabled.
         until(async || as_web("/").contains("All keys")).await;
 
-        // They come without sizes, and without a link to the cluster.
+        // The keys come without sizes, and without a link to the cluster.
         let page = shown("/", &certificates, Some(&token)).await;
         assert_eq!(tree(&page), "app/ 2 shared/ 2");
         assert!(!page.contains("GiB") && !page.contains("Cluster"), "{page}");
@@ -464,7 +465,7 @@ pub(crate) mod rights {
         let locks = shown("/locks", &certificates, Some(&token)).await;
         assert!(rows(&locks).starts_with("shared/lock ● holds it"));
 
-        // A key is refused, whether or not it exists.
+        // A key is rejected, whether or not it exists.
         for key in ["app/db/secret", "app/db/secret&revision=2", "app/db/none"] {
             until(async || {
                 let page = as_web(&format!("/keys?key={key}"));

@@ -1,4 +1,4 @@
-//! Nodes and clients with certificates.
+//! Mutual TLS between nodes and clients: migration, certificate rotation, and hostile connections.
 
 use std::collections::BTreeMap;
 use std::net::TcpStream;
@@ -87,7 +87,7 @@ impl Nodes {
         }
     }
 
-    /// Uses the new certificates at once.
+    /// Makes all running nodes reload their certificates at once.
     async fn reload(&self) {
         for server in self.running.values() {
             server.reload_certificates().await;
@@ -118,7 +118,8 @@ pub(crate) fn migrating(mut config: ServerConfig) -> ServerConfig {
     config
 }
 
-/// Counts to the end in one key, by comparing and swapping. Every error ends the test.
+/// A task that increments one key by compare-and-swap until it is stopped. Every error ends the
+/// test.
 struct Counter {
     stop: Arc<AtomicBool>,
     task: JoinHandle<u64>,
@@ -226,7 +227,8 @@ async fn a_running_cluster_changes_to_tls_and_then_its_certificates_and_its_ca()
     until(async || is_well(&raw::status(&secure, &nodes.cluster[&1]).await.unwrap())).await;
 }
 
-/// The leader wants the certificate of the new node's id, whatever answers at the address.
+/// The leader requires the certificate of the new node's id, whichever process listens at the
+/// address.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_new_node_needs_the_certificate_of_its_id() {
     let nodes = Nodes::start(|config| config).await;
@@ -241,9 +243,11 @@ async fn a_new_node_needs_the_certificate_of_its_id() {
         config.node.id = id;
         config
     };
-    // The node itself refuses a certificate for another id.
-    let error = Server::start(join(4, nodes.certificates("node-3"))).await;
-    let error = error.unwrap_err().to_string();
+    // The node itself rejects a certificate for another id.
+    let error = Server::start(join(4, nodes.certificates("node-3")))
+        .await
+        .unwrap_err()
+        .to_string();
     assert!(
         error.contains("3.node.raft-kv.internal") && error.contains("not for node 4"),
         "{error}"
@@ -256,7 +260,7 @@ async fn a_new_node_needs_the_certificate_of_its_id() {
         standby: false,
         force: false,
     };
-    // The leader refuses operators until it has caught up after its start.
+    // The leader rejects admin requests until it has caught up after its start.
     soon(raw::admin(&admin, Admin::HashState)).await.unwrap();
     let why = refusal(&admin, add(4, &other)).await;
     assert!(
@@ -265,7 +269,7 @@ async fn a_new_node_needs_the_certificate_of_its_id() {
     );
     soon(raw::admin(&admin, add(5, &other))).await.unwrap();
     soon(other.ready()).await.unwrap();
-    // Embedded nodes are as careful as the program.
+    // Embedded nodes make the same check as the binary.
     let mut open = join(6, PathBuf::new());
     open.node.listen = "0.0.0.0:0".into();
     open.node.tls_dir = None;
@@ -283,8 +287,7 @@ async fn clients_need_a_certificate() {
     let stranger = nodes.certificates("stranger");
     std::fs::create_dir(&stranger).unwrap();
     replace(&stranger.join("ca.crt"), &nodes.ca.pem());
-    let client = nodes.client(Some(stranger.clone()));
-    let client = client.timeout(SHORT_TIMEOUT);
+    let client = nodes.client(Some(stranger.clone())).timeout(SHORT_TIMEOUT);
     let error = client.get("a").await.unwrap_err().to_string();
     assert!(
         error.contains("log in with a certificate or a token"),
@@ -308,7 +311,7 @@ async fn clients_need_a_certificate() {
     assert_eq!(known.get("a").await.unwrap().kv.unwrap().value, "1");
 }
 
-/// They get an answer, and do not keep the places of those who may see the pages.
+/// Unauthenticated clients get a response, and do not keep the slots of authorized users.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs openssl"]
 async fn strangers_do_not_block_the_pages() {
@@ -410,12 +413,12 @@ async fn occupy(certificates: &Path, address: &str) -> Vec<Link> {
         let dial = Dial::new(patient_network(), Role::Peer, local).transport(tls.clone());
         open.extend(soon(dial.connect(address)).await);
     }
-    // A node has one place, and one more for an earlier data directory.
+    // A node has one slot, and one more for an earlier data directory.
     until(async || open.iter().filter(|link| !link.sender.is_closed()).count() <= 2).await;
     open
 }
 
-/// If there were users, it could have missed that one was removed.
+/// If there were users, the node could have missed that one was removed.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow; use cargo xtask test"]
 async fn a_restarted_node_without_users_answers_stale_reads_without_a_leader() {
@@ -436,7 +439,7 @@ async fn a_restarted_node_without_users_answers_stale_reads_without_a_leader() {
     assert_eq!(found.kv.unwrap().value, "1");
 }
 
-/// The key of a removed node may be in the wrong hands.
+/// An attacker may have the private key of a removed node.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow; use cargo xtask test"]
 async fn a_node_that_is_no_member_keeps_no_member_out() {
@@ -530,8 +533,8 @@ fn an_open_address_needs_certificates_or_consent() {
 
     binary::Node::start(&[&open[..], &["--insecure"]].concat()).says("neither encrypted");
     // etcd CVE-2021-28235 and GHSA-528j-9r78-wffx: secrets in logs.
-    let key = std::fs::read_to_string(certificates.join("tls.key")).unwrap();
-    let key = key.lines().nth(1).unwrap();
+    let key_pem = std::fs::read_to_string(certificates.join("tls.key")).unwrap();
+    let key = key_pem.lines().nth(1).unwrap();
     // Its standard input is closed from the start.
     let mut traced = binary::command();
     traced.args(&secure).arg("--exit-with-stdin");
@@ -578,8 +581,7 @@ async fn two_thousand_unfinished_handshakes_disturb_nobody() {
     client.put("a", "1").await.unwrap();
     let leader = client.leader().await.unwrap();
     let address = leader.address.clone();
-    let term = client.status(&leader.address);
-    let term = term.await.unwrap().term;
+    let term = client.status(&leader.address).await.unwrap().term;
     let pid = processes.local[leader.node as u8].pid().unwrap();
     let before = usage::resident_kib(pid).unwrap();
     let mut idle = Vec::new();
@@ -659,7 +661,7 @@ async fn a_flood_of_health_checks_costs_little_memory_and_no_leadership() {
     assert_eq!((status.term, status.role), (term, NodeRole::Leader));
 }
 
-/// Without optimization, 300 handshakes take as long as thousands in a released program.
+/// Without optimization, 300 handshakes take as long as thousands in a release build.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "runs alone; use cargo xtask test"]
 async fn many_clients_return_to_a_node_and_cause_no_election() {

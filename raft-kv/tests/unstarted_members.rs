@@ -28,7 +28,7 @@ fn add(id: u64, address: &str, voter: bool) -> Admin {
     }
 }
 
-/// Returns whether the membership has changed.
+/// Sends an admin request, and returns whether the membership has changed.
 async fn change(client: &Client, admin: Admin) -> bool {
     match raw::admin(client, admin).await.unwrap() {
         AdminReply::Members { changed, .. } => changed,
@@ -41,7 +41,9 @@ async fn member_when(client: &Client, id: u64, holds: fn(&MemberStatus) -> bool)
     found(async || {
         let overview = raw::overview(client).await;
         let mut members = overview.leader()?.members.iter();
-        members.find(|it| it.id == id && holds(it)).cloned()
+        members
+            .find(|member| member.id == id && holds(member))
+            .cloned()
     })
     .await
 }
@@ -79,7 +81,7 @@ async fn a_member_counts_in_no_majority_until_its_node_has_joined() {
         assert!(notes.contains(part), "{notes}");
     }
 
-    // The next leader binds it.
+    // The next leader binds the member to its node.
     nodes.run(joining(&nodes, 4)).await;
     member_when(&client, 4, |member| member.voter).await;
     assert!(!change(&client, add(4, &address, true)).await);
@@ -182,7 +184,7 @@ async fn a_member_is_not_bound_over_a_connection_to_a_removed_node() {
     nodes.stop_all().await;
 }
 
-/// As when a `StatefulSet` grows. The member refuses the connections of the new nodes.
+/// Simulates a growing `StatefulSet`. The member refuses the connections of the new nodes.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn nodes_that_list_an_existing_cluster_wait_to_be_added() {
     let (mut nodes, client) = Nodes::working(1).await;
@@ -208,7 +210,7 @@ async fn nodes_that_list_an_existing_cluster_wait_to_be_added() {
     nodes.stop_all().await;
 }
 
-/// A member that lags behind answers like this, also after `member add`.
+/// A lagging member reports a cluster without the new node, even after `member add`.
 #[test]
 fn a_node_that_hears_of_a_cluster_without_it_waits_to_be_added() {
     let member = |node| MemberId {

@@ -5,7 +5,8 @@ use std::time::Duration;
 use crate::nodes::soon;
 use crate::tls::Nodes;
 
-/// The connections between the nodes stay open, so only the leader itself can notice it. F-O16.
+/// The connections between the nodes stay open, so only the leader itself can notice the expiry.
+/// F-O16.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow; use cargo xtask test"]
 async fn a_leader_whose_certificate_has_ended_is_replaced() {

@@ -18,7 +18,8 @@ pub struct Record<'a> {
     /// A record type that the caller defines. [`Recovery::kinds`](crate::Recovery::kinds) lists the
     /// records whose kind is not 0.
     pub kind: u8,
-    /// The content. Its limit is [`Options::record_bytes_max`](crate::Options::record_bytes_max).
+    /// The content of the record, at most
+    /// [`Options::record_bytes_max`](crate::Options::record_bytes_max) bytes.
     pub payload: &'a [u8],
 }
 
@@ -36,7 +37,7 @@ pub struct OwnedRecord {
 }
 
 impl OwnedRecord {
-    /// Borrows the record.
+    /// Returns a [`Record`] that borrows the payload.
     #[must_use]
     pub fn as_record(&self) -> Record<'_> {
         Record {
@@ -63,11 +64,11 @@ pub struct Batch<'a> {
 /// How much of a segment's reserve a batch may use on a full disk.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum ReserveUse {
-    /// Nothing, because the batch has records.
+    /// The batch may not use the reserve, because it has records.
     None,
-    /// Three quarters.
+    /// The batch may use three quarters of the reserve.
     Most,
-    /// All of it, because the batch frees space or opens the log.
+    /// The batch may use the whole reserve, because it frees space or opens the log.
     All,
 }
 
@@ -78,12 +79,12 @@ impl<'a> Batch<'a> {
         Batch::default()
     }
 
-    /// Creates an empty batch with memory for this number of parts. Each record, metadata blob and
-    /// truncation is a part.
+    /// Creates an empty batch with capacity for `operations` operations. Each record, metadata blob
+    /// and truncation is one operation.
     #[must_use]
-    pub fn with_capacity(parts: usize) -> Self {
+    pub fn with_capacity(operations: usize) -> Self {
         Batch {
-            ops: Vec::with_capacity(parts),
+            ops: Vec::with_capacity(operations),
             ..Batch::default()
         }
     }
@@ -113,9 +114,9 @@ impl<'a> Batch<'a> {
         self
     }
 
-    /// Removes the corrupt files that a [repair](crate::salvage::Salvage::repair) has kept, after this batch
-    /// is durable. Use it when the lost records have been restored. Without such files, it costs
-    /// nothing.
+    /// Removes the corrupt files that a [repair](crate::salvage::Salvage::repair) has kept, after
+    /// this batch is durable. Use it when the lost records have been restored. Without such files,
+    /// it costs nothing.
     pub fn remove_damaged_files(&mut self) -> &mut Self {
         self.removes_damaged_files = true;
         self
@@ -189,13 +190,13 @@ impl<'a> Batch<'a> {
         self
     }
 
-    /// What the batch may use of the reserve. `replaces_log` says whether a snapshot in it replaces
-    /// the log.
+    /// How much of a segment's reserve the batch may use. `replaces_log` says whether a snapshot in
+    /// it replaces the log.
     pub(crate) fn reserve_use(&self, replaces_log: bool) -> ReserveUse {
         let frees = |op: &Content<'_>| {
             matches!(
                 op.record_type,
-                // These free space, or open the log so that it can be compacted.
+                // These records free space, or open the log so that it can be compacted.
                 RecordType::Compact | RecordType::Snapshot | RecordType::Boot
             )
         };
@@ -218,13 +219,13 @@ impl<'a> Batch<'a> {
         self.ops.is_empty()
     }
 
-    /// The number of records.
+    /// The number of records that the batch appends.
     #[must_use]
     pub fn records(&self) -> u64 {
         self.records
     }
 
-    /// The size in the log, with all headers.
+    /// The size of the batch in the log, in bytes, with all headers.
     #[must_use]
     pub fn bytes(&self) -> u64 {
         self.bytes
@@ -246,12 +247,13 @@ impl<'a> Batch<'a> {
         &self.ops
     }
 
-    /// The snapshots to mark.
+    /// The snapshots that the batch marks.
     pub(crate) fn snapshots(&self) -> &[&'a FinishedSnapshot] {
         &self.snapshots
     }
 
-    /// Checks the sizes. The order of the parts is checked when the log stages the batch.
+    /// Checks the size limits of the batch. The order of its operations is checked when the log
+    /// stages the batch.
     pub(crate) fn check_sizes(
         &self,
         record_bytes_max: u32,
@@ -269,7 +271,7 @@ impl<'a> Batch<'a> {
             let (what, max) = match op.record_type {
                 RecordType::Metadata => (Oversized::Metadata, METADATA_BYTES_MAX as u64),
                 RecordType::Entry => (Oversized::Record(op.index), u64::from(record_bytes_max)),
-                // The other parts have small payloads of fixed size.
+                // The other record types have small payloads of fixed size.
                 _ => continue,
             };
             check(what, op.payload.len() as u64, max)?;

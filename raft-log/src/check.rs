@@ -1,4 +1,5 @@
-//! Finds all damaged files of a log. Opening it stops at the first one.
+//! Scrubbing: verifies the files of a log and reports every corrupt one, whereas opening the log
+//! stops at the first.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -18,16 +19,16 @@ use crate::superblock::{SUPERBLOCK, Superblock};
 impl<F: Files> Reader<F> {
     /// Scrubs the log: verifies the superblock and all durable records, as reopening it would. The
     /// log can be written meanwhile. `pace` receives the size of each record, and may sleep. If it
-    /// returns `false`, the check ends early.
+    /// returns `false`, the scrub ends early.
     ///
     /// Returns an [`OpenError::Corrupt`] or [`OpenError::Io`] for each corrupt file. See
     /// [`Log::retire_segments`](crate::Log::retire_segments) for the remedy.
     ///
     /// The bytes may come from the cache of the operating system. Snapshots are not checked.
     #[must_use]
-    #[doc(alias = "scrub")]
     pub fn check(&self, mut pace: impl FnMut(u64) -> bool) -> Vec<OpenError> {
-        // A read that meets a write can return half of it.
+        // Retry once, because a read that races with a write of the superblock can return a torn
+        // copy.
         let superblock = || both_copies(&self.shared.files.superblock()?, &self.shared.dir);
         let mut damage = Vec::from_iter(superblock().or_else(|_| superblock()).err());
 
@@ -38,7 +39,8 @@ impl<F: Files> Reader<F> {
                 break;
             };
 
-            // An open handle would hide a missing file and a damaged header.
+            // Reopen the file, because a cached handle would hide a missing file or a corrupt
+            // header.
             let opened = self.shared.files.open_again(&info);
             match opened.and_then(|segment| check.read(&segment, &mut pace)) {
                 Ok(true) => {}
@@ -51,12 +53,15 @@ impl<F: Files> Reader<F> {
         damage
     }
 
-    /// The files of the segments in use. The log keeps some open, so it may not notice that another
-    /// program has deleted one.
+    /// Returns the paths of the segments in use. The log keeps some open, so it may not notice that
+    /// another process has deleted one.
     #[must_use]
     pub fn segment_files(&self) -> Vec<PathBuf> {
         let view = self.shared.view();
-        view.segments.values().map(|it| it.path.clone()).collect()
+        view.segments
+            .values()
+            .map(|segment| segment.path.clone())
+            .collect()
     }
 
     fn segment(&self, number: u64) -> Option<Arc<SegmentInfo>> {
@@ -81,11 +86,11 @@ fn both_copies<F: Files>(superblock: &Superblock<F>, dir: &Path) -> Result<(), O
     Ok(())
 }
 
-/// Checks segments from the last to the first, because each checkpoint says where the segment
+/// Scrubs segments from the last to the first, because each checkpoint says where the segment
 /// before it ends.
 pub(crate) struct SegmentCheck {
-    /// The end of the durable records in the next segment. If it is in another segment, damage
-    /// hides that end.
+    /// The end of the durable records in the next segment to scrub. If this position is in another
+    /// segment, corruption has hidden that end.
     end: Position,
     /// Whether `end` is only a lower limit.
     may_end_later: bool,
@@ -94,7 +99,7 @@ pub(crate) struct SegmentCheck {
 }
 
 impl SegmentCheck {
-    /// For an open log, which ends here.
+    /// Creates a scrubber for an open log, which ends at `end`.
     fn ending_at(end: Position) -> Self {
         Self {
             end,
@@ -103,7 +108,7 @@ impl SegmentCheck {
         }
     }
 
-    /// For a log that is not open.
+    /// Creates a scrubber for a log that is not open, which ends at or after `watermark`.
     pub(crate) fn with_watermark(watermark: Position) -> Self {
         Self {
             may_end_later: true,
@@ -111,7 +116,7 @@ impl SegmentCheck {
         }
     }
 
-    /// Checks the next segment. Returns `false` if `pace` has stopped it.
+    /// Scrubs the next segment. Returns `false` if `pace` has stopped the scrub.
     pub(crate) fn read<F: Files>(
         &mut self,
         segment: &Segment<F>,
@@ -153,7 +158,7 @@ impl SegmentCheck {
             chain = record.crc;
         }
 
-        // What follows may show that the segment does not end here.
+        // Records after the end of the chain may prove that more of the segment was durable.
         if !is_end_known && durable.offset <= offset {
             let header = window.header(offset).map_err(failed)?;
             let mut next = offset;

@@ -1,12 +1,12 @@
-//! Counts what the log does, for metrics.
+//! Counters of the log's commits, syncs and segment rotations, for metrics.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-/// Number of ranges in the histogram of sync times.
+/// The number of buckets in the histogram of sync latencies.
 const SYNC_TIMES: usize = 15;
 
-/// Totals since the log was opened.
+/// Counts of commits, syncs and rotations since the log was opened.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Counters {
@@ -40,14 +40,14 @@ pub(crate) struct AtomicCounters {
 }
 
 impl AtomicCounters {
-    /// Counts the sync of a batch that took this long.
+    /// Counts one sync of a batch, and adds its latency to the histogram.
     pub(crate) fn batch_synced(&self, took: Duration) {
         // The counters guard no other data, so relaxed ordering is enough.
         self.syncs.fetch_add(1, Ordering::Relaxed);
         let micros = u64::try_from(took.as_micros()).unwrap_or(u64::MAX);
         self.sync_micros.fetch_add(micros, Ordering::Relaxed);
 
-        // The number of bits is the number of times that 1 ms must be doubled.
+        // The bucket is the number of times that 1 ms must be doubled to reach the latency.
         let doubled = u64::BITS - (micros.saturating_sub(1) / 1000).leading_zeros();
         let range = (doubled as usize).min(SYNC_TIMES - 1);
         if let Some(count) = self.sync_times.get(range) {
@@ -57,7 +57,7 @@ impl AtomicCounters {
 
     pub(crate) fn load(&self) -> Counters {
         let load = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
-        // Read one after another: a commit in progress may be in only some of them.
+        // The counters are not read atomically, so only some may include a commit in progress.
         Counters {
             commits: load(&self.commits),
             records: load(&self.records),

@@ -1,4 +1,5 @@
-//! Errors, one enum for each operation. A message says what happened, where, and what to do.
+//! The errors of the log, with one enum for each operation. A message says what happened, where,
+//! and what to do.
 
 mod batch;
 
@@ -23,7 +24,7 @@ pub enum OpenError {
     #[error("{} is in use by another process, perhaps on another machine, or by another log in this process; stop it and wait until it has ended, or choose another directory. Never delete its file `lock`",
             dir.display())]
     Locked {
-        /// The directory.
+        /// The directory that was to be opened.
         dir: PathBuf,
     },
     /// Acknowledged records are corrupt or missing. See [`Salvage`](crate::salvage::Salvage).
@@ -32,7 +33,7 @@ pub enum OpenError {
         /// The corrupt or missing file.
         file: PathBuf,
         /// The offset of the first corrupt byte. 0 if the corruption
-        /// [affects the whole file](Damage::affects_whole_file).
+        /// [affects the whole file](Corruption::affects_whole_file).
         offset: u64,
         /// The first index that is lost, if known.
         index: Option<u64>,
@@ -43,7 +44,7 @@ pub enum OpenError {
     #[error("{} belongs to another log (its identity is {}, not {}); choose the right directory", dir.display(),
             Identity(stored), Identity(given))]
     ForeignIdentity {
-        /// The directory.
+        /// The directory that was to be opened.
         dir: PathBuf,
         /// The identity of the log.
         stored: Vec<u8>,
@@ -53,7 +54,7 @@ pub enum OpenError {
     /// Another version of this crate has written the file, in a format that this one cannot read.
     #[error("{}: format version {found}, but this program supports version {known}; use the version of the program that wrote it", file.display())]
     UnknownVersion {
-        /// The file.
+        /// The path of the file.
         file: PathBuf,
         /// The version of the file.
         found: u32,
@@ -63,7 +64,7 @@ pub enum OpenError {
     /// The directory contains files, but no log.
     #[error("{} holds no log, but other files such as {found:?}; choose the directory of a log, or an empty one", dir.display())]
     NotALog {
-        /// The directory.
+        /// The directory that was to be opened.
         dir: PathBuf,
         /// One of the files.
         found: String,
@@ -77,7 +78,7 @@ pub enum OpenError {
 }
 
 impl OpenError {
-    /// The message without the advice on corruption, for a caller that has its own.
+    /// Returns the error message without the advice on corruption, for a caller that has its own.
     #[must_use]
     pub fn without_advice(&self) -> String {
         let OpenError::Corrupt {
@@ -125,7 +126,6 @@ impl From<SnapshotReadError> for OpenError {
 /// The kind of corruption found in a log.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 #[non_exhaustive]
-#[doc(alias = "corruption")]
 pub enum Damage {
     /// There are segments or snapshots, but no superblock.
     #[error("there is no superblock, though there are segments or snapshots")]
@@ -133,8 +133,8 @@ pub enum Damage {
     /// Both copies of the superblock are corrupt.
     #[error("both copies of the superblock are corrupt")]
     SuperblockUnreadable,
-    /// One copy of the superblock is corrupt. Only checks report this, because opening the log
-    /// repairs it.
+    /// One copy of the superblock is corrupt. Only a scrub or an inspection reports this, because
+    /// opening the log repairs it.
     #[error("one copy of the superblock is corrupt")]
     SuperblockCopy,
     /// The superblock is older than the segments: it was restored or replaced, or the disk did not
@@ -194,8 +194,8 @@ pub enum Damage {
     /// The end of the log is invalid, and no crash could have left the files like this.
     #[error("the last batch is invalid, and no incomplete write explains that")]
     LastBatch,
-    /// A boot number, segment number or sequence number is 2⁶² or more. No fault of a disk
-    /// explains that, and a repair may refuse such a log too.
+    /// A boot number, segment number or sequence number is 2⁶² or more. No fault of a disk explains
+    /// that, and a repair may reject such a log too.
     #[error("a boot, segment or sequence number is 2^62 or more, which no log reaches")]
     Counter,
 }
@@ -249,7 +249,7 @@ pub struct Failure {
 }
 
 impl Failure {
-    /// The failure of an operation on a file. It never counts as a bad sector.
+    /// Creates the failure of an operation on a file. It never counts as a bad sector.
     #[must_use]
     pub fn new(operation: &'static str, file: &Path, source: io::Error) -> Self {
         Failure {
@@ -260,7 +260,7 @@ impl Failure {
         }
     }
 
-    /// A failure to read the content of a file, which may be a bad sector.
+    /// Creates the failure to read the content of a file, which may be a bad sector.
     pub(crate) fn of_read(operation: &'static str, file: &Path, source: io::Error) -> Self {
         Failure {
             is_read: true,
@@ -289,14 +289,14 @@ impl Failure {
                 "; this can follow a disk error, so look into the operating system's log"
             }
             io::ErrorKind::NotFound | io::ErrorKind::NotADirectory => "; check the path",
-            // An error of this crate. Its message says everything.
+            // This crate has created the error, and its message needs no advice.
             io::ErrorKind::Other => "",
             _ => "; check the disk: the operating system's log may have details",
         }
     }
 
-    /// Whether a later attempt may succeed, and this one did no harm. True for a full disk, and if
-    /// the process has too many open files.
+    /// Whether a retry may succeed, and the failed attempt did no harm. True for a full disk, and
+    /// if the process has too many open files.
     pub(crate) fn is_temporary(&self) -> bool {
         let code = self.source.raw_os_error();
         self.is_full() || code.is_some_and(|code| system::TOO_MANY_FILES.contains(&code))
@@ -307,12 +307,13 @@ impl Failure {
         !self.is_temporary()
     }
 
-    /// Makes the failure permanent. For operations that even a full disk leaves half done.
+    /// Makes the failure permanent. Use it for operations that even a full disk leaves half done.
     pub(crate) fn into_permanent(self) -> Failure {
         if self.is_permanent() {
             return self;
         }
-        // An error counts as temporary by its kind or its number. This one has neither.
+        // An error counts as temporary by its kind or its number. The new error has neither such a
+        // kind nor a number.
         Failure {
             source: io::Error::other(self.source.to_string()),
             ..self
@@ -328,8 +329,9 @@ impl Failure {
         )
     }
 
-    /// Whether the disk could not read a part of the file. [`Salvage`](crate::salvage::Salvage) reads the
-    /// rest. File systems with checksums, such as btrfs and ZFS, report all corruption in this way.
+    /// Whether the disk could not read a part of the file. [`Salvage`](crate::salvage::Salvage)
+    /// reads the rest. File systems with checksums, such as btrfs and ZFS, report all corruption in
+    /// this way.
     #[must_use]
     pub fn is_bad_sector(&self) -> bool {
         self.is_read && is_bad_sector(&self.source)
@@ -374,7 +376,7 @@ impl From<InvalidBatch> for WriteError {
 }
 
 impl WriteError {
-    /// Converts an error of a write during opening.
+    /// Converts a write error that occurred while the log was being opened.
     pub(crate) fn into_open_error(self) -> OpenError {
         let failure = match self {
             WriteError::Failed(failure) | WriteError::Poisoned(failure) => {
@@ -454,7 +456,7 @@ impl std::fmt::Display for Identity<'_> {
     }
 }
 
-/// Displays where a file is damaged.
+/// Displays the kind and offset of corruption in a file, such as "corrupt at byte 96".
 struct Location<'a>(&'a Damage, u64);
 
 impl std::fmt::Display for Location<'_> {
@@ -467,6 +469,7 @@ impl std::fmt::Display for Location<'_> {
     }
 }
 
+/// Displays the first lost index, if it is known.
 struct AtIndex(Option<u64>);
 
 impl std::fmt::Display for AtIndex {

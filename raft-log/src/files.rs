@@ -1,6 +1,6 @@
 //! The interface to the file system.
 //!
-//! [`OsFiles`] is the real one. The package `raft-log-sim` has a simulated disk. Another
+//! [`OsFiles`] is the real file system. The package `raft-log-sim` has a simulated disk. Another
 //! implementation must keep the contract below. `raft-log/tests/files.rs` in the repository tests
 //! it.
 
@@ -12,11 +12,11 @@ use std::path::Path;
 pub(crate) use os::LOCK_FILE;
 pub use os::{OsDirectory, OsFiles, OsLock};
 
-/// A file system. Clones refer to the same one.
+/// The file system operations that the log needs. All clones refer to the same file system.
 pub trait Files: Clone + Send + Sync + 'static {
     /// An open file.
     type Handle: FileHandle;
-    /// Locks a directory until it is dropped.
+    /// A guard that keeps a directory locked until it is dropped.
     type Lock: Send + Sync + 'static;
 
     /// Creates a directory and its missing parents, and syncs them. Where the platform supports it,
@@ -41,7 +41,7 @@ pub trait Files: Clone + Send + Sync + 'static {
         self.lock(dir)
     }
 
-    /// The names in a directory, in any order.
+    /// Lists the file names in a directory, in any order.
     ///
     /// # Errors
     /// [`io::ErrorKind::NotFound`] if the directory is missing, or any other error of the file
@@ -94,13 +94,13 @@ pub trait Files: Clone + Send + Sync + 'static {
 
 /// An open file. Several threads can read and write at the same time.
 pub trait FileHandle: Send + Sync + 'static {
-    /// The length in bytes.
+    /// The length of the file in bytes.
     ///
     /// # Errors
     /// Any error of the file system.
     fn len(&self) -> io::Result<u64>;
 
-    /// Whether the length is 0.
+    /// Whether the file is empty.
     ///
     /// # Errors
     /// Any error of the file system.

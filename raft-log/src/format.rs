@@ -1,7 +1,8 @@
-//! The bytes of segments: file header, record header and checkpoint.
+//! Encodes and decodes the parts of a segment file: its header, record headers and the checkpoint.
 //!
-//! `log_format.rs` specifies them, and golden tests compare both. This module does no I/O. All
-//! numbers are little-endian. Decoding returns `None` or an error for everything invalid.
+//! `log_format.rs` specifies the format, and golden tests check the code against it. This module
+//! does no I/O. All numbers are little-endian. Decoding returns `None` or an error for everything
+//! invalid.
 
 use crate::position::{Position, RecordId};
 use crate::snapshot::SnapshotId;
@@ -9,20 +10,22 @@ use crate::snapshot::format::{MARK_BYTES, decode_mark, encode_mark};
 
 /// The format version of segments and superblock.
 pub(crate) const VERSION: u32 = 2;
-/// The file header has a sector of its own. The first record follows it.
+/// The size of the segment header, which fills one sector. The first record follows it.
 pub(crate) const HEADER_BYTES: u32 = 512;
 pub(crate) const RECORD_HEADER_BYTES: usize = 48;
 pub(crate) const CHECKPOINT_FIXED_BYTES: usize = 80;
 const SEGMENT_MAGIC: &[u8; 8] = b"RLOG-SEG";
+/// The record flag that marks the last record of a batch.
 const FLAG_END: u8 = 1;
-/// Marks the first entry of a term. It has the term of the entry before it in place of the segment
-/// of its watermark, which is its own segment.
+/// The record flag that marks the first entry of a term. Such an entry stores the previous entry's
+/// term in the field for the watermark's segment, which is then the entry's own segment.
 const FLAG_NEW_TERM: u8 = 2;
 pub(crate) const PAGE_BYTES: u64 = 4096;
 /// The highest valid index, boot number, segment number and sequence number. They count up from 1,
-/// so no log ever gets there. A higher number is damage. Because of this limit, the next number can
-/// always be computed.
+/// so no log ever gets there. A higher number counts as corruption. Because of this limit, adding 1
+/// never overflows.
 pub(crate) const NUMBER_MAX: u64 = u64::MAX >> 1;
+/// The minimum length of the terminator: the zeros that follow each write to a segment.
 const TERMINATOR_BYTES_MIN: u64 = 512;
 
 /// `len`, rounded up to the alignment of records.
@@ -35,17 +38,16 @@ pub(crate) fn record_bytes(payload: usize) -> u64 {
     aligned(RECORD_HEADER_BYTES as u64 + payload as u64)
 }
 
-/// Where the zeros end that follow a write, for a write that ends at `end`: at the end of a page,
-/// and after at least 512 bytes.
-/// In a recycled file, the zeros separate the log from old bytes. Ending at a page boundary, they
-/// spare the kernel from reading the page first.
+/// The end offset of the terminator, the zeros that follow a write that ends at `end`. It is the
+/// first page boundary at least 512 bytes later. In a recycled file, the zeros separate the log
+/// from old bytes. Ending at a page boundary spares the kernel from reading the page first.
 pub(crate) fn terminator_end(end: u32, size: u32) -> u32 {
     let zeros = (u64::from(end) + TERMINATOR_BYTES_MIN).next_multiple_of(PAGE_BYTES);
     // At most `size`, so it fits into 32 bits.
     zeros.min(size.into()) as u32
 }
 
-/// Reads fields of fixed width. Returns `None` after the end.
+/// Reads little-endian fields from a byte slice, by offset. A field beyond the end is `None`.
 #[derive(Clone, Copy)]
 pub(crate) struct Fields<'a>(pub(crate) &'a [u8]);
 
@@ -65,7 +67,8 @@ impl<'a> Fields<'a> {
 }
 
 /// The CRC of a 512-byte block, without its bytes 12 to 15, which contain the CRC. Magic, version
-/// and CRC have the same place in all versions, so an unknown version can be told from damage.
+/// and CRC have the same offsets in all versions, so an unknown version can be distinguished from
+/// corruption.
 fn block_crc(block: &[u8]) -> Option<u32> {
     Some(crc32c::crc32c_append(
         crc32c::crc32c(block.get(..12)?),
@@ -73,12 +76,13 @@ fn block_crc(block: &[u8]) -> Option<u32> {
     ))
 }
 
-/// The first 512 bytes of a segment.
+/// The header of a segment file, in its first 512 bytes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct SegmentHeader {
     /// The number of the segment.
     pub(crate) number: u64,
-    /// The boot in which the file was created. Two files with the same number differ in it.
+    /// The boot number at which the segment was created. It distinguishes two files with the same
+    /// segment number.
     pub(crate) epoch: u64,
     /// The size of the file in bytes.
     pub(crate) size: u32,
@@ -99,12 +103,12 @@ pub(crate) enum BadBlock {
 }
 
 impl SegmentHeader {
-    /// The block also contains the log's identity, in case the superblock is lost.
+    /// Encodes the header block. It includes the log's identity, in case the superblock is lost.
     pub(crate) fn encode(&self, identity: &[u8]) -> Vec<u8> {
         let mut block = Vec::with_capacity(HEADER_BYTES as usize);
         block.extend_from_slice(SEGMENT_MAGIC);
         block.extend_from_slice(&VERSION.to_le_bytes());
-        // The place of the checksum, which is computed last.
+        // A placeholder for the checksum, which is computed last.
         block.extend_from_slice(&[0; 4]);
         block.extend_from_slice(&self.number.to_le_bytes());
         block.extend_from_slice(&self.epoch.to_le_bytes());
@@ -148,11 +152,10 @@ impl SegmentHeader {
         (identity_crc(identity) == header.identity_crc).then(|| identity.to_vec())
     }
 
-    /// The start value of all checksums in this segment. It makes records of another segment, log
-    /// or epoch invalid here.
+    /// The seed of all checksums in this segment. It makes records of another segment, log or epoch
+    /// invalid here.
     pub(crate) fn salt(&self) -> u32 {
         let crc = crc32c::crc32c_append(self.identity_crc, &self.number.to_le_bytes());
-        // An identity has at most 256 bytes, so its length fits.
         crc32c::crc32c_append(crc, &self.epoch.to_le_bytes())
     }
 }
@@ -186,7 +189,7 @@ pub(crate) fn checked_block<'a>(
         return Err(BadBlock::Damaged);
     }
 
-    // The checksum is correct, so another version is not damage.
+    // The checksum is correct, so an unknown version is not corruption.
     match fields.u32(8) {
         Some(version) if version == known => Ok(fields),
         Some(other) => Err(BadBlock::Version(other)),
@@ -234,7 +237,7 @@ impl RecordType {
     }
 }
 
-/// The 48 bytes before a payload.
+/// The header of a record: the 48 bytes before its payload.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct RecordHeader {
     pub(crate) crc: u32,
@@ -257,18 +260,18 @@ pub(crate) struct RecordHeader {
     pub(crate) term_before: Option<u64>,
 }
 
-/// The start value of the checksums of a record at `offset`. It differs for any two places in a
-/// segment, so a misplaced record is not valid.
+/// The seed of the checksums of a record at `offset`. It differs for any two offsets in a segment,
+/// so a misplaced record is not valid.
 pub(crate) fn record_seed(salt: u32, offset: u32) -> u32 {
     salt ^ offset
 }
 
-/// The part of the header that its CRC covers.
+/// The bytes of a record header that its CRC covers.
 const COVERED: std::ops::Range<usize> = 8..RECORD_HEADER_BYTES;
 
 impl RecordHeader {
-    /// Whether bytes may be a record after the checkpoint of this segment. Needs no salt, and few
-    /// other bytes pass it.
+    /// Whether `bytes` look like the header of a record after the checkpoint of `segment`. This
+    /// quick test needs no salt, and has few false positives.
     pub(crate) fn is_likely(bytes: &[u8], segment: u64) -> bool {
         let fields = Fields(bytes);
         let starts_term = matches!(fields.bytes(16, 4), Some(&[record_type, _, flags, 0])
@@ -278,7 +281,7 @@ impl RecordHeader {
         };
 
         if starts_term {
-            // The field contains the term before, in place of the segment.
+            // The field contains the previous entry's term, not the watermark's segment.
             fields.u64(40).is_some_and(|term| stored < term)
         } else {
             stored == segment
@@ -329,13 +332,13 @@ impl RecordHeader {
         })
     }
 
-    /// The distance to the next record.
+    /// The size of the record on the disk, with its header and padding.
     pub(crate) fn span(&self) -> u64 {
         record_bytes(self.length as usize)
     }
 }
 
-/// A record without its position.
+/// The content of a record, without the checksums and the watermark that depend on its position.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Content<'a> {
     pub(crate) record_type: RecordType,
@@ -357,19 +360,20 @@ impl Content<'_> {
     }
 }
 
-/// Encodes records that are written together, at one position.
+/// Encodes the records of one batch into a buffer, for a single write at `start`.
 pub(crate) struct Encoder<'a> {
     pub(crate) buf: &'a mut Vec<u8>,
     pub(crate) salt: u32,
     /// The position of the first byte of `buf`.
     pub(crate) start: Position,
-    /// Written to each record. Everything before it is durable now.
+    /// The watermark that each record gets: everything before it is already durable.
     pub(crate) watermark: Position,
     pub(crate) chain: u32,
 }
 
 impl Encoder<'_> {
-    /// Appends a record. `last` marks the end of the batch. See [`RecordHeader::term_before`].
+    /// Encodes a record at the end of the buffer. `last` marks the end of the batch. For
+    /// `term_before`, see [`RecordHeader::term_before`].
     pub(crate) fn push(&mut self, content: &Content<'_>, term_before: Option<u64>, last: bool) {
         let at = self.buf.len();
         // The caller has checked that the batch fits into a segment, so 32 bits are enough.
@@ -381,7 +385,7 @@ impl Encoder<'_> {
 
         let what = u32::from_le_bytes([content.record_type as u8, content.kind, flags, 0]);
         let pair = |low: u32, high: u32| u64::from(low) | u64::from(high) << 32;
-        // Writing whole words is faster, because the CRC reads whole words: a processor has to wait
+        // Writing whole words is faster, because the CRC reads whole words: a CPU has to wait
         // before it reads a word that was written in parts.
         let words = [
             pair(content.payload.len() as u32, self.chain),
@@ -412,12 +416,13 @@ impl Encoder<'_> {
     }
 }
 
-/// The state at the start of a segment. It makes earlier segments unnecessary.
+/// The first record of a segment, which contains the log's state at that point. Recovery therefore
+/// needs no earlier segments.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Checkpoint {
     /// The last compacted record. Zeros if there is none.
     pub(crate) base: RecordId,
-    /// The last record.
+    /// The last record in the log when the segment began.
     pub(crate) last: RecordId,
     /// The newest marked snapshot.
     pub(crate) snapshot: Option<SnapshotId>,
@@ -500,7 +505,7 @@ pub(crate) fn are_valid_bounds(base: RecordId, last: RecordId) -> bool {
     // Compacted entries are the start of the log: their last index and term are not higher than
     // those of the log's last entry.
     let ordered = base == last || (base.index < last.index && base.term <= last.term);
-    // Index and term are both 0 if there is no such entry. One 0 alone is damage.
+    // Index and term are both 0 if there is no such entry. If only one is 0, the data is corrupt.
     let is_half_zero = |id: RecordId| (id.index == 0) != (id.term == 0);
     ordered && !is_half_zero(base) && !is_half_zero(last)
 }
@@ -524,7 +529,7 @@ mod tests {
         }
     }
 
-    /// The bytes of version 2, as in `log_format.rs`.
+    /// Pins the encoding of format version 2, as `log_format.rs` specifies it.
     #[test]
     fn golden_segment_header() {
         let block = header().encode(b"me");

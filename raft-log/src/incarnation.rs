@@ -1,7 +1,8 @@
-//! Incarnations: random numbers that tell a directory from an earlier one with the same name.
+//! Incarnations: random numbers that distinguish a data directory from an earlier one at the same
+//! path.
 //!
-//! The number is the end of the log's identity. So it is durable before the first record, and it
-//! cannot change.
+//! The incarnation is a suffix of the log's identity. So it is durable before the first record, and
+//! it cannot change.
 
 use std::hash::{BuildHasher, Hasher, RandomState};
 use std::path::Path;
@@ -37,7 +38,8 @@ impl Log {
             }
         };
 
-        // If another process has created the log meanwhile, opening finds another identity.
+        // If another process has created the log meanwhile, `Log::open` fails with
+        // `ForeignIdentity`.
         let suffix = format!("#{incarnation:016x}");
         options.identity.extend(suffix.bytes());
         let (log, recovery) = Log::open(dir, options)?;
@@ -50,7 +52,7 @@ fn draw() -> u64 {
     RandomState::new().build_hasher().finish().max(1)
 }
 
-/// The incarnation in an identity that starts with `name`.
+/// Parses the incarnation from an identity that starts with `name`.
 fn parse(identity: &[u8], name: &[u8]) -> Option<u64> {
     let digits = identity.strip_prefix(name)?.strip_prefix(b"#")?;
     u64::from_str_radix(str::from_utf8(digits).ok()?, 16).ok()

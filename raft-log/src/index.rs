@@ -1,5 +1,5 @@
-//! The index of the log, in bounded memory: the terms of all entries, and where to start reading
-//! them.
+//! The in-memory index of the log, with a bounded size: the terms of all entries, and where to
+//! start reading them.
 //!
 //! A batch is first staged, and applied after it is durable. So the memory is never ahead of the
 //! disk. Recovery uses the same code, and applies a batch when it has found its last record.
@@ -12,29 +12,31 @@ use crate::position::RecordId;
 use crate::snapshot::SnapshotId;
 use crate::snapshot::format::decode_mark;
 
-/// The distance of points within a segment. A read may have to skip this much before its first
-/// entry.
+/// The distance between seek points within a segment, in bytes. A read may have to skip this much
+/// before its first entry.
 pub(crate) const POINT_BYTES: u32 = 16 * 1024;
 
-/// The number of points that memory is reserved for. They take 1.5 MiB, and cover 1 GiB of log.
-/// When they are used up, every second one is removed where possible.
+/// The number of seek points that memory is reserved for. They take 1.5 MiB, and cover 1 GiB of
+/// log. When they are used up, every second one is removed where possible.
 const POINTS_MAX: usize = 64 * 1024;
 
-/// Where to start reading. The entries from `index` up to the next point follow each other on the
-/// disk, possibly with other records between them.
+/// A seek point: a position on the disk at which a read can start. The entries from `index` up to
+/// the next point follow each other on the disk, possibly with other records between them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Point {
     pub(crate) index: u64,
     pub(crate) segment: u64,
     pub(crate) offset: u32,
-    /// Whether these entries directly follow those of the previous point, which could then cover
-    /// them too.
+    /// Whether this point's entries directly follow those of the previous point, so that both
+    /// points can be merged.
     pub(crate) mergeable: bool,
 }
 
+/// The in-memory index of a log: its bounds, its terms, and sparse seek points.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Index {
-    /// The entry before the first. During recovery, term 0 means unknown.
+    /// The last compacted entry, which precedes the first one. During recovery, term 0 means
+    /// unknown.
     pub(crate) base: RecordId,
     pub(crate) last: u64,
     /// The newest marked snapshot. Its entry is never before `base` or after `last`.
@@ -42,7 +44,7 @@ pub(crate) struct Index {
     /// Index and term of the first entry of each term.
     pub(crate) term_starts: VecDeque<(u64, u64)>,
     pub(crate) points: VecDeque<Point>,
-    /// Index and kind of all entries whose kind is not 0. Only recovery fills this.
+    /// Index and kind of all entries whose kind is not 0. Only recovery fills this list.
     pub(crate) kinds: Vec<(u64, u8)>,
     /// Whether the last change was a truncation. The next entry then does not follow the last one
     /// on the disk, and needs a new point.
@@ -56,7 +58,7 @@ impl Index {
 
     /// The term of an entry, or of the one before the first.
     pub(crate) fn term(&self, index: u64) -> Option<u64> {
-        // This entry is compacted, but its term stays known.
+        // The base entry is compacted, but its term stays known.
         if index == self.base.index {
             return Some(self.base.term);
         }
@@ -70,6 +72,7 @@ impl Index {
         let &(_, term) = self.term_starts.get(next.checked_sub(1)?)?;
         Some(term)
     }
+
     /// The last entry. Its term is 0 if the log is empty, or if the term is unknown.
     pub(crate) fn last_id(&self) -> RecordId {
         RecordId {
@@ -78,7 +81,7 @@ impl Index {
         }
     }
 
-    /// The position in `points` of the point for this entry.
+    /// The position in `points` of the seek point that covers the entry `index`.
     pub(crate) fn point_of(&self, index: u64) -> Option<usize> {
         self.points
             .partition_point(|point| point.index <= index)
@@ -87,7 +90,8 @@ impl Index {
 
     /// Applies a durable batch that begins at `start` in `segment`.
     pub(crate) fn apply(&mut self, staged: Staged, segment: u64, start: u32) {
-        // First remove what the batch truncated, because its new entries reuse the indexes.
+        // First remove the entries that the batch truncated, because its new entries reuse the
+        // indexes.
         if staged.keep_to < self.last {
             let keep = staged.keep_to;
             self.term_starts.truncate(
@@ -113,12 +117,12 @@ impl Index {
             point.segment = segment;
             point.offset += start;
             let previous = self.points.back().filter(|last| last.segment == segment);
-            // Each batch comes with a point for its first entry, needed or not.
+            // Each batch comes with a seek point for its first entry, needed or not.
             if nth == 0
                 && staged.continues
                 && let Some(previous) = previous
             {
-                // Small batches share a point.
+                // Small batches share a seek point.
                 if point.offset - previous.offset < POINT_BYTES {
                     continue;
                 }
@@ -134,8 +138,8 @@ impl Index {
         }
     }
 
-    /// Removes points if all reserved memory is used. Only a log with very many segments or
-    /// truncations needs more memory.
+    /// Removes every second mergeable seek point if all reserved memory is used. Only a log with
+    /// very many segments or truncations needs more memory.
     fn make_room_for_point(&mut self) {
         // Reserve everything at once, so that memory does not depend on the length of the log.
         if self.points.capacity() == 0 {
@@ -190,13 +194,13 @@ impl Index {
     }
 }
 
-/// The changes of one batch.
+/// The changes of one batch to the index. They are applied once the batch is durable.
 #[derive(Clone, Debug)]
 pub(crate) struct Staged {
     base: RecordId,
     last: u64,
     last_term: u64,
-    /// Entries of the index after this one are removed.
+    /// The last existing entry that the batch keeps. Later entries are removed.
     keep_to: u64,
     /// Whether the first new entry directly follows the last entry of the index on the disk.
     continues: bool,
@@ -211,8 +215,8 @@ pub(crate) struct Staged {
     /// The offsets of the entries that begin a term, each with the term of the entry before it.
     terms_before: Vec<(u32, u64)>,
     compact: Option<RecordId>,
-    /// Recovery reads records that a later record compacts, so it accepts truncations before
-    /// `base`.
+    /// Whether recovery stages the batch. Recovery reads records that a later record compacts, so
+    /// it accepts truncations before `base`.
     in_recovery: bool,
 }
 
@@ -269,7 +273,7 @@ impl Staged {
         self.last
     }
 
-    /// The entry before the first.
+    /// The last compacted entry, which precedes the first one.
     pub(crate) fn base(&self) -> RecordId {
         self.base
     }
@@ -284,11 +288,12 @@ impl Staged {
         self.replacements.contains(&offset)
     }
 
-    /// The record as it is written at `offset`: the kind of a snapshot mark says whether it
+    /// Returns the record as it is written at `offset`: the kind of a snapshot mark says whether it
     /// replaces the log.
     pub(crate) fn as_written<'a>(&self, content: &Content<'a>, offset: usize) -> Content<'a> {
         let mut content = *content;
-        // The caller only allows a replacement. `mark` has decided whether it is necessary.
+        // The caller only allows a replacement. `mark_snapshot` has decided whether it is
+        // necessary.
         if content.record_type == RecordType::Snapshot {
             content.kind = if self.replaces_log_at(offset as u32) {
                 MARK_REPLACES
@@ -299,7 +304,7 @@ impl Staged {
         content
     }
 
-    /// If the record at `offset` is the first entry of a term: the term of the entry before it.
+    /// The previous entry's term, if the record at `offset` is the first entry of a term.
     pub(crate) fn term_before(&self, offset: usize) -> Option<u64> {
         let found = self
             .terms_before
@@ -347,7 +352,8 @@ impl Staged {
                 index,
                 segment: 0,
                 offset,
-                // For the first point of a batch, `apply` decides: it knows the point before.
+                // For the first point of a batch, `apply` decides, because it knows the previous
+                // point.
                 mergeable: !self.after_truncation && !self.points.is_empty(),
             });
             self.after_truncation = false;
@@ -450,7 +456,8 @@ impl Staged {
         let id = decode_mark(at, term, content.payload)
             .ok_or(InvalidBatch::SnapshotForeign { index: at })?;
 
-        // Never go back: the files of older snapshots are removed when a newer one is marked.
+        // Reject an older mark, because the files of older snapshots are removed when a newer one
+        // is marked.
         let floor = match self.snapshot {
             Some(newest) if at == newest.index && id != newest => {
                 return Err(InvalidBatch::SnapshotDiffers { index: at });
@@ -510,8 +517,8 @@ impl Staged {
         Ok(())
     }
 
-    /// Whether there is an entry with this index and term, the one before the first included.
-    /// `None` if recovery does not know it any more.
+    /// Whether the log has an entry with index `at` and this term, counting the last compacted
+    /// entry. `None` if recovery no longer knows the entry's term.
     fn contains(&self, index: &Index, at: u64, term: u64) -> Option<bool> {
         if at > self.last {
             return Some(false);
@@ -525,7 +532,7 @@ impl Staged {
         let found = match start {
             _ if at <= self.base.index => (at == self.base.index).then_some(self.base.term),
             Some(&(_, term)) => Some(term),
-            // As in `truncate`.
+            // The batch starts no term up to `at`, so the index knows the entry's term.
             None => index.term(at.min(self.keep_to)),
         };
 
@@ -549,8 +556,9 @@ impl Staged {
 mod tests {
     use super::*;
 
-    /// With many more entries than points, also after truncations and rotations: the point for an
-    /// entry is in the same segment, before it, and there is no truncated entry between the two.
+    /// The seek point of an entry is in the same segment, before the entry, with no truncated entry
+    /// between the two. This holds with many more entries than points, and after truncations and
+    /// rotations.
     #[test]
     fn points_are_bounded_and_cover_every_entry() {
         let mut index = Index::default();

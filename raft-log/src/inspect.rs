@@ -2,8 +2,8 @@
 //!
 //! [`Inspection::verify`] returns the same result as opening the log, and a reader for its records.
 //!
-//! This needs no write permission. But it locks the directory, so a log cannot be open and
-//! inspected at the same time. (On systems other than Unix, locking creates a file named `lock`.)
+//! An inspection needs no write permission. But it locks the directory, so a log cannot be open and
+//! inspected at the same time.
 
 mod damage;
 mod read_only;
@@ -70,7 +70,7 @@ impl Inspection<OsFiles> {
 }
 
 impl<F: Files> Inspection<F> {
-    /// [`Inspection::open`] with other [`Files`].
+    /// Like [`Inspection::open`], but on the file system `files`.
     ///
     /// # Errors
     /// See [`Inspection::open`].
@@ -78,8 +78,8 @@ impl<F: Files> Inspection<F> {
         let files = ReadOnly::new(files);
         match survey(&files, dir) {
             Ok(Survey::Empty) => {
-                // An opening creates a log in both cases. Here, a missing directory is probably a
-                // typing error.
+                // `Log::open` treats a missing and an empty directory alike. For an inspection, a
+                // missing directory is probably a typing error.
                 let listed = files.list(dir);
                 let dir = dir.to_path_buf();
                 if listed.is_err_and(|error| error.kind() == io::ErrorKind::NotFound) {
@@ -87,7 +87,7 @@ impl<F: Files> Inspection<F> {
                 }
                 return Err(InspectError::Empty { dir });
             }
-            // A damaged log can be inspected.
+            // A corrupt log can be inspected.
             Ok(Survey::Log(_)) | Err(OpenError::Corrupt { .. }) => {}
             Err(error) => return Err(error.into()),
         }

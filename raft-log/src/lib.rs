@@ -62,7 +62,7 @@
 //! If opening reports corruption or a bad sector, the module [`salvage`] reads what is left, and
 //! builds a new log from it.
 //!
-//! [`Reader::check`] scrubs the log while it is open. If it finds corruption, call
+//! [`Reader::scrub`] scrubs the log while it is open. If it finds corruption, call
 //! [`Log::retire_segments`], and compact up to the index that it returns.
 //!
 //! # Other documents

@@ -26,23 +26,24 @@ use crate::shared::Shared;
 use crate::snapshot::{self, Registry, SnapshotId, Snapshots};
 use crate::superblock::Superblock;
 
-/// A larger write buffer is freed after the commit.
+/// The largest write buffer that is kept between commits. A larger one is freed.
 const BUFFER_KEPT_BYTES: usize = 8 * 1024 * 1024;
 
 /// An open write-ahead log (WAL).
 ///
-/// It has one owner, which writes. Any number of [`Reader`]s can read at the same time.
+/// Only its owner writes to the log. Any number of [`Reader`]s can read at the same time.
 #[doc(alias = "WAL")]
 #[must_use = "the log unlocks its directory as soon as it is dropped"]
 pub struct Log<F: Files = OsFiles> {
-    // Declared before the lock, so that its thread has ended when the directory is unlocked.
+    // Declared before `_lock`, so that the preparer's thread has ended before the directory is
+    // unlocked.
     pub(crate) preparer: Preparer<F>,
     pub(crate) files: F,
     pub(crate) dir: PathBuf,
     pub(crate) options: Options,
     pub(crate) superblock: Superblock<F>,
     pub(crate) shared: Arc<Shared<F>>,
-    /// The last segment, which is written.
+    /// The active segment: the last one, to which batches are appended.
     pub(crate) active: Arc<Segment<F>>,
     /// The end of the durable log.
     pub(crate) end: Position,
@@ -51,15 +52,15 @@ pub struct Log<F: Files = OsFiles> {
     /// Whether the watermark in the superblock equals `end`.
     pub(crate) is_watermark_current: bool,
     pub(crate) metadata: Option<Vec<u8>>,
-    /// The unused files that the opening has not removed.
+    /// The obsolete files that `Log::open` has found, but not removed yet.
     pub(crate) leftovers: Leftovers,
-    /// Whether the directory may contain files that a repair has kept.
+    /// Whether the directory may contain corrupt files that a repair has kept.
     pub(crate) has_damaged_files: bool,
-    /// The files of segments below this one may be damaged, and are not recycled.
+    /// Segments with a lower number may be corrupt, so their files are not recycled.
     pub(crate) retired_below: u64,
     /// The encoded batch. Kept between commits to avoid allocations.
     pub(crate) buf: Vec<u8>,
-    /// The first failure. Nothing can be written after it.
+    /// The I/O failure that has poisoned the log. All later writes are rejected.
     pub(crate) poison: Option<Arc<Failure>>,
     pub(crate) snapshots: Snapshots<F>,
     pub(crate) registry: Arc<Registry>,
@@ -75,12 +76,12 @@ impl<F: Files> std::fmt::Debug for Log<F> {
     }
 }
 
-/// Why a watermark is written.
+/// Why the watermark is written to the superblock.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Ending {
-    /// More batches may follow.
+    /// The log is idle, and more batches may follow.
     Idle,
-    /// None follows before the next opening.
+    /// The log is being closed, so no batch follows until it is reopened.
     Closed,
 }
 
@@ -114,7 +115,7 @@ impl<F: Files> Log<F> {
         if batch.removes_damaged_files && self.has_damaged_files {
             self.has_damaged_files = false;
             let below = self.superblock.facts.damaged_below;
-            // A remaining file only takes space.
+            // A failed removal only wastes disk space.
             if let Err(error) = remove_damaged_files(&self.files, &self.dir, below) {
                 tracing::warn!(%error, "cannot remove the corrupt files before the next start");
             }
@@ -122,12 +123,13 @@ impl<F: Files> Log<F> {
         Ok(())
     }
 
+    /// Stores the fallback in both copies of the superblock, unless it is unchanged.
     fn write_fallback(&mut self, fallback: &[u8]) -> Result<(), WriteError> {
         if self.superblock.facts.fallback == fallback {
             return Ok(());
         }
 
-        // Each write changes one copy of the superblock. Write both, because damage may destroy
+        // Each write changes one copy of the superblock. Write both, because corruption may destroy
         // either.
         for _ in 0..2 {
             let written = self
@@ -139,13 +141,14 @@ impl<F: Files> Log<F> {
         Ok(())
     }
 
+    /// Commits a batch, and keeps the snapshot files that it marks pinned meanwhile.
     fn commit_records(&mut self, batch: &Batch<'_>) -> Result<(), WriteError> {
         if batch.snapshots().is_empty() {
             return self.commit_checked(batch);
         }
 
-        let pinned = self.pin_snapshots(batch);
-        let committed = pinned
+        let committed = self
+            .pin_snapshots(batch)
             .map_err(WriteError::from)
             .and_then(|()| self.commit_checked(batch));
 
@@ -157,26 +160,30 @@ impl<F: Files> Log<F> {
                     self.registry.unpin(&finished.id());
                 }
             }
-            // The mark may be on the disk, so the file must stay unchanged.
+            // The mark may be on the disk, so the snapshot file must stay pinned.
             Err(_) => {}
         }
 
         committed
     }
 
+    /// Validates a batch against the index, writes it durably, and then updates the index.
     fn commit_checked(&mut self, batch: &Batch<'_>) -> Result<(), WriteError> {
-        // Checked before anything else, so that an invalid batch does not start a new segment.
+        // Stage the batch first, so that an invalid batch does not start a new segment.
         let staged = self.stage(batch)?;
         let replaces_log = staged.replaces_log();
         self.make_room(batch, replaces_log)?;
 
-        // Read the end after `make_room`, which may have started a new segment.
+        // Read the end after `rotate_if_needed`, which may have started a new segment.
         let start = self.end.offset;
         self.encode_and_write(batch, &staged)?;
 
-        // The batch is durable. Now the state in memory follows.
-        let mut ops = batch.ops().iter();
-        if let Some(newest) = ops.rfind(|op| op.record_type == RecordType::Metadata) {
+        // The batch is durable. Now update the state in memory.
+        if let Some(newest) = batch
+            .ops()
+            .iter()
+            .rfind(|op| op.record_type == RecordType::Metadata)
+        {
             self.metadata = Some(newest.payload.to_vec());
         }
 
@@ -200,13 +207,15 @@ impl<F: Files> Log<F> {
         counters.bytes.fetch_add(batch.bytes(), Ordering::Relaxed);
 
         if replaces_log {
-            // If this fails, the batch is durable all the same. The next opening releases the rest.
+            // The batch is durable even if this fails. The next `Log::open` then releases the
+            // segments.
             self.release_segments()?;
         }
         Ok(())
     }
 
-    /// Makes sure that the files of the snapshots stay unchanged while their marks are written.
+    /// Pins the snapshot files that the batch marks, so that none is replaced while its mark is
+    /// written.
     fn pin_snapshots(&self, batch: &Batch<'_>) -> Result<(), InvalidBatch> {
         for finished in batch.snapshots() {
             let id = finished.id();
@@ -224,7 +233,7 @@ impl<F: Files> Log<F> {
         };
 
         let names = self.registry.marked(newest);
-        // A remaining file only takes space.
+        // A failed removal only wastes disk space.
         if let Err(failure) = snapshot::remove(&self.files, &self.dir, &names) {
             tracing::warn!(%failure, "cannot remove an old snapshot now; the next start removes it");
         }
@@ -233,9 +242,10 @@ impl<F: Files> Log<F> {
     /// Records in the superblock that everything up to the end of the log is durable. Does nothing
     /// if it is already recorded.
     ///
-    /// Each batch does this for the batches before it. So corruption of the last batch alone looks
-    /// like a torn write, and the next opening would remove it without an error. Call this when no
-    /// more writes are expected for a while; the [`Writer`](crate::writer::Writer) does.
+    /// Each batch records the durability only of the batches before it. So corruption of the last
+    /// batch alone looks like a torn write, and the next opening would remove it without an error.
+    /// Call this when no more writes are expected for a while; the
+    /// [`Writer`](crate::writer::Writer) does.
     ///
     /// It costs a small write and a sync, and needs no free space. [`Log::close`] writes both
     /// copies of the superblock, this function only one.
@@ -276,7 +286,7 @@ impl<F: Files> Log<F> {
             return Ok(());
         }
 
-        // The record goes, but its term stays known: Raft compares it with the leader's log.
+        // The record is removed, but its term stays known: Raft compares it with the leader's log.
         let term = term.ok_or(InvalidBatch::CompactRange {
             index: up_to,
             first,
@@ -286,7 +296,7 @@ impl<F: Files> Log<F> {
         self.release_segments()
     }
 
-    /// Prepares to remove corruption that [`Reader::check`] has found: rewrites the superblock, and
+    /// Prepares to remove corruption that [`Reader::scrub`] has found: rewrites the superblock, and
     /// continues in a new segment. Returns the last index. [Compacting](Log::compact) up to there
     /// removes all earlier segments.
     ///
@@ -295,7 +305,8 @@ impl<F: Files> Log<F> {
     pub fn retire_segments(&mut self) -> Result<u64, WriteError> {
         self.check_poison()?;
 
-        // If the newer copy is the damaged one, the next write would risk the only valid copy.
+        // If the newer copy of the superblock is the corrupt one, the next write would risk the
+        // only valid copy.
         let confirmed = self.superblock.confirm();
         self.poison_on_error(confirmed)?;
         self.write_watermark(Ending::Idle)?;
@@ -304,18 +315,19 @@ impl<F: Files> Log<F> {
         self.retired_below = self.active.header.number;
         self.is_watermark_current = false;
 
-        // Without records, there is nothing to compact.
+        // Release the old segments now if they contain no records, because no compaction would do
+        // it.
         self.release_segments()?;
         Ok(self.last_index())
     }
 
-    /// A handle for reading, from any thread.
+    /// Returns a handle that reads records from any thread.
     #[must_use]
     pub fn reader(&self) -> Reader<F> {
         Reader::new(Arc::clone(&self.shared))
     }
 
-    /// A handle for writing and reading snapshots, from any thread.
+    /// Returns a handle for writing and reading snapshots, from any thread.
     ///
     /// While a snapshot is being written, the directory stays locked, even if the log is dropped.
     #[must_use]
@@ -332,7 +344,8 @@ impl<F: Files> Log<F> {
     /// See [`Log::commit`].
     pub fn close(mut self) -> Result<(), WriteError> {
         self.check_poison()?;
-        // Each call writes one of the two copies. With both, the loss of one hides nothing.
+        // Each call writes one copy of the superblock. Write both, so that the watermark survives
+        // the loss of either.
         self.write_watermark(Ending::Closed)?;
         self.write_watermark(Ending::Closed)
     }
@@ -374,7 +387,7 @@ impl<F: Files> Log<F> {
     }
 
     /// Whether the superblock records that everything is durable. See [`Log::update_watermark`].
-    /// `false` after opening, because that writes a record.
+    /// `false` after opening, because opening writes a boot record.
     #[must_use]
     pub fn is_watermark_current(&self) -> bool {
         self.is_watermark_current
@@ -382,9 +395,9 @@ impl<F: Files> Log<F> {
 
     /// Whether there is space for the next segment, as far as known without waiting.
     ///
-    /// [`Space::Full`] comes long before [`WriteError::Full`], because the current segment still
-    /// takes records. It stays until a segment is ready. [`Space::Ready`] promises nothing for a
-    /// batch that is larger than a segment.
+    /// [`Space::Full`] is reported long before [`WriteError::Full`], because the current segment
+    /// still takes records. The state lasts until a segment is ready. [`Space::Ready`] promises
+    /// nothing for a batch that is larger than a segment.
     pub fn space(&mut self) -> Space {
         self.preparer.space()
     }
@@ -398,25 +411,26 @@ impl<F: Files> Log<F> {
         }
     }
 
-    /// Totals since the log was opened.
+    /// Returns the counts of commits, syncs and rotations since the log was opened.
     #[must_use]
     pub fn counters(&self) -> Counters {
         self.shared.counters.load()
     }
 
+    /// Returns an error if an earlier failure has poisoned the log.
     pub(crate) fn check_poison(&mut self) -> Result<(), WriteError> {
         if let Some(failure) = &self.poison {
             return Err(WriteError::Poisoned(Arc::clone(failure)));
         }
 
-        // A failure while the next segment was prepared ends the log too.
+        // A failure while the next segment was prepared also poisons the log.
         match self.preparer.take_failure() {
             Some(failure) => self.poison_on_error(Err(failure)),
             None => Ok(()),
         }
     }
 
-    /// Stores a failure, so that nothing is written after it.
+    /// Poisons the log if `result` is an error, so that nothing is written after the failure.
     fn poison_on_error<T>(&mut self, result: Result<T, Failure>) -> Result<T, WriteError> {
         result.map_err(|failure| {
             tracing::error!(%failure, "the log is closed permanently");
@@ -441,8 +455,8 @@ impl<F: Files> Log<F> {
         Ok(())
     }
 
-    /// Checks that the batch continues the log, and computes what it changes. Offsets are relative
-    /// to the start of the batch.
+    /// Checks that the batch continues the log, and computes its changes to the index. Offsets are
+    /// relative to the start of the batch.
     fn stage(&self, batch: &Batch<'_>) -> Result<Staged, InvalidBatch> {
         let view = self.shared.view();
         let mut staged = Staged::new(&view.index, false);
@@ -482,7 +496,8 @@ impl<F: Files> Log<F> {
         }
 
         match self.rotate(batch.bytes()) {
-            // No other segment, but the batch may use the reserve of this one.
+            // There is no space for a new segment, but the batch may use the reserve of the current
+            // one.
             Err(WriteError::Full { .. }) if fits => Ok(()),
             result => result,
         }
@@ -495,7 +510,7 @@ impl<F: Files> Log<F> {
         let checkpoint_bytes = record_bytes(CHECKPOINT_FIXED_BYTES + metadata_bytes);
         let needed = u64::from(HEADER_BYTES) + checkpoint_bytes + batch_bytes;
 
-        // The record of a new boot may begin a segment, while compacted ones must still be kept.
+        // The boot record may cause a rotation while the compacted segments must still be kept.
         if self.options.defers_cleanup {
             self.preparer.prefer_new_file(number);
         }
@@ -516,12 +531,13 @@ impl<F: Files> Log<F> {
         self.activate(segment)
     }
 
-    /// Writes the checkpoint, and then counts the segment in the superblock. After a crash between
-    /// the two, the next opening does not use the segment.
+    /// Makes `segment` the active one: writes its checkpoint, and then records it in the
+    /// superblock. After a crash between the two steps, recovery ignores the segment.
     fn activate(&mut self, segment: Arc<Segment<F>>) -> Result<(), WriteError> {
         let number = segment.header.number;
 
-        // Copied under the lock and written without it, so that readers do not wait for the disk.
+        // Encode the checkpoint under the lock, but write it afterwards, so that readers do not
+        // wait for the disk.
         let body = {
             let view = self.shared.view();
             let index = &view.index;
@@ -565,8 +581,8 @@ impl<F: Files> Log<F> {
         self.end = end;
         self.chain = chain;
 
-        // Started now, so that the next rotation does not have to wait.
-        // The record of a new boot may begin a segment. The next one would overwrite a spare file.
+        // Start preparing the next segment now, so that the next rotation does not wait. Skip this
+        // while cleanup is deferred, because it would overwrite a compacted segment.
         if !self.options.defers_cleanup {
             self.preparer.order(number + 1);
         }
@@ -576,11 +592,11 @@ impl<F: Files> Log<F> {
     /// Writes the batch, followed by zeros, and syncs it.
     ///
     /// All payloads are copied into one buffer, so that a batch is a single write at a single
-    /// place. The rules for incomplete writes rely on this. The copy costs little compared with the
-    /// checksum and the sync.
+    /// offset. The recovery rules for torn writes rely on this. The copy costs little compared with
+    /// the checksum and the sync.
     fn encode_and_write(&mut self, batch: &Batch<'_>, staged: &Staged) -> Result<(), WriteError> {
         self.buf.clear();
-        // With the zeros after the batch, which take less than two pages.
+        // Also reserve space for the zeros after the batch, which take less than two pages.
         self.buf
             .reserve(batch.bytes() as usize + 2 * PAGE_BYTES as usize);
 
@@ -614,8 +630,8 @@ impl<F: Files> Log<F> {
         );
 
         let end = start.offset + self.buf.len() as u32;
-        // A recycled file has old bytes here. The zeros let recovery tell them from remains of an
-        // incomplete write.
+        // A recycled file has old bytes here. The zeros let recovery distinguish them from a torn
+        // write.
         let zeros_to = terminator_end(end, self.active.header.size);
         self.buf.resize((zeros_to - start.offset) as usize, 0);
 
@@ -626,14 +642,14 @@ impl<F: Files> Log<F> {
         self.poison_on_error(written)?;
 
         let begun = Instant::now();
-        // Never repeated after an error, see `Log::commit`.
+        // A failed sync is never retried: see `Log::commit`.
         let synced = self.active.file.sync_data();
         let synced =
             synced.map_err(|source| Failure::new("sync the segment", &self.active.path, source));
         self.poison_on_error(synced)?;
         self.shared.counters.batch_synced(begun.elapsed());
 
-        // Only after the sync, because these fields describe the durable log.
+        // Update these fields only after the sync, because they describe the durable log.
         self.end.offset = end;
         self.chain = chain;
         self.is_watermark_current = false;
@@ -647,7 +663,7 @@ impl<F: Files> Log<F> {
     /// one.
     pub(crate) fn release_segments(&mut self) -> Result<(), WriteError> {
         let old = self.superblock.facts.segment_first;
-        // In a block, because the view must not stay locked during the write below.
+        // The view must not stay locked during the superblock write below.
         let new = {
             let view = self.shared.view();
             view.index
@@ -661,14 +677,15 @@ impl<F: Files> Log<F> {
             return Ok(());
         }
 
-        // Both copies. If one of them is corrupted later, the other must not list removed segments.
+        // Write both copies of the superblock. If one of them is corrupted later, the other must
+        // not list removed segments.
         for _ in 0..2 {
             let written = self.superblock.write(|facts| facts.segment_first = new);
             self.poison_on_error(written)?;
             self.shared.counters.syncs.fetch_add(1, Ordering::Relaxed);
         }
 
-        // One step under the lock, so that readers never miss a segment in use.
+        // Split off the released segments in one step, so that readers never miss a segment in use.
         let released = {
             let mut view = self.shared.view_mut();
             let kept = view.segments.split_off(&new);
@@ -693,12 +710,13 @@ impl<F: Files> Log<F> {
     }
 }
 
-/// The size of the reserve at the end of a segment.
+/// The number of bytes at the end of a segment that are reserved for a full disk.
 fn reserve_bytes(size: u64) -> u64 {
     (size / 8).min(64 * 1024)
 }
 
-/// Writes the first record of a segment, durably. Returns its end and its checksum.
+/// Writes and syncs the checkpoint, the first record of a segment. Returns its end and its
+/// checksum.
 pub(crate) fn write_checkpoint<F: Files>(
     segment: &Segment<F>,
     body: &[u8],
@@ -718,7 +736,7 @@ pub(crate) fn write_checkpoint<F: Files>(
         chain,
     };
 
-    // A batch of its own, so it is valid without the records after it.
+    // The checkpoint is a batch of its own, so it is valid without the records after it.
     let checkpoint = Content {
         payload: body,
         ..Content::plain(RecordType::Checkpoint, 0, 0)
@@ -730,8 +748,8 @@ pub(crate) fn write_checkpoint<F: Files>(
     let zeros_to = terminator_end(end, segment.header.size);
     buf.resize((zeros_to - HEADER_BYTES) as usize, 0);
 
-    // Synced before the superblock counts the segment. A segment in use without a valid checkpoint
-    // is damage.
+    // Sync the checkpoint before the superblock lists the segment. A segment in use without a valid
+    // checkpoint counts as corrupt.
     segment
         .file
         .write_all_at(&buf, HEADER_BYTES.into())

@@ -1,4 +1,4 @@
-//! Tells the files of a log apart.
+//! Classifies a path as the superblock, a segment or a snapshot of a log.
 
 use std::path::Path;
 
@@ -6,7 +6,7 @@ use crate::segment::segment_number;
 use crate::snapshot::parse_name;
 use crate::superblock::SUPERBLOCK;
 
-/// A file that a log needs.
+/// The kind of a file in the directory of a log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LogFile {
     /// The superblock.
@@ -18,7 +18,8 @@ pub enum LogFile {
 }
 
 impl LogFile {
-    /// The file at this path, such as that of an error. None for any other file, or the directory.
+    /// Classifies the file at `path` by its name. Returns `None` for any other file, and for the
+    /// directory itself.
     #[must_use]
     pub fn at(path: &Path) -> Option<Self> {
         let name = path.file_name()?.to_str()?;

@@ -359,7 +359,7 @@
 //!    a new repair first removes the segments from M on.
 //! 2. Write the new log, with this file as its superblock.
 //! 3. Append `.damaged` to the names of all other finished snapshots, or `.2.damaged` and so on if
-//!    an earlier repair has taken that name; sync the directory.
+//!    an earlier repair has used that name; sync the directory.
 //! 4. Rename the file to `superblock`; sync the directory.
 //!
 //! These snapshots and the segments below M are removed when the caller asks for it. Until then,

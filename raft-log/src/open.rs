@@ -1,4 +1,4 @@
-//! Opens a log: recovers its content, removes an incomplete write at the end, and raises the boot
+//! Opens a log: recovers its content, trims a torn write at the end, and increments the boot
 //! number.
 
 use std::collections::BTreeMap;
@@ -26,7 +26,7 @@ use crate::snapshot::{self, Registry, SnapshotId, Snapshots};
 use crate::superblock::{SUPERBLOCK, SUPERBLOCK_NEW, Superblock, SuperblockFacts};
 use crate::tail::repair_tail;
 
-/// What [`Log::open`] found.
+/// The state that [`Log::open`] has recovered from the disk.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Recovery {
@@ -55,9 +55,9 @@ pub struct Recovery {
     pub kinds: Vec<(u64, u8)>,
     /// The torn write at the end of the log that was removed, if there was one.
     ///
-    /// A part that looks as if it had never been written is not reported: only zeros from the first
-    /// byte of a batch on. In a reused segment, that means no whole record, and zeros in the 512 to
-    /// 4607 bytes that each write clears after its end.
+    /// A torn write is not reported if it has left no trace, that is, only zeros from the first
+    /// byte of its batch on. In a reused segment, that means no whole record, and zeros in the 512
+    /// to 4607 bytes that each write clears after its end.
     pub trimmed: Option<TrimmedTail>,
 }
 
@@ -85,7 +85,7 @@ pub fn peek_identity(dir: impl AsRef<Path>) -> Result<Option<Vec<u8>>, OpenError
     peek_identity_with(&OsFiles, dir.as_ref())
 }
 
-/// [`peek_identity`] with other [`Files`].
+/// Like [`peek_identity`], but on the file system `files`.
 ///
 /// # Errors
 /// See [`peek_identity`].
@@ -115,8 +115,8 @@ impl Log<OsFiles> {
 }
 
 impl<F: Files> Log<F> {
-    /// [`Log::open`] with other [`Files`]. They get the path as it is, so pass an absolute one if
-    /// the working directory may change.
+    /// Like [`Log::open`], but on the file system `files`. The path is used as it is, so pass an
+    /// absolute one if the working directory may change.
     ///
     /// # Errors
     /// See [`Log::open`].
@@ -130,7 +130,7 @@ impl<F: Files> Log<F> {
             .create_dir(dir)
             .map_err(|source| Failure::new("make the directory", dir, source))?;
 
-        // Locked before anything is read, because another process could change it.
+        // Lock the directory before reading it, because another process could change it.
         let lock = lock(&files, dir)?;
         let (mut superblock, Names { numbers, snapshots }) =
             open_superblock(&files, dir, &options.identity)?;
@@ -139,7 +139,7 @@ impl<F: Files> Log<F> {
             files: files.clone(),
             dir: dir.to_path_buf(),
             identity: options.identity.as_slice().into(),
-            // Known after recovery. No segment is created before that.
+            // The epoch is set after recovery. No segment is created before that.
             epoch: 0,
             payload_max: options.record_bytes_max,
             salvage_boot: None,
@@ -165,8 +165,8 @@ impl<F: Files> Log<F> {
         if let Some(recovered) = &recovered {
             repair_tail(recovered, superblock.facts.watermark)?;
         }
-        // An earlier process may have created or removed files without syncing the directory. What
-        // this opening has seen of them must not change with a power failure.
+        // An earlier process may have created or removed files without syncing the directory. The
+        // directory listing that recovery has used must survive a power failure.
         sync_dir(&files, dir)?;
 
         let clean = is_clean(&superblock.facts, recovered.as_ref());
@@ -211,8 +211,8 @@ impl<F: Files> Log<F> {
         Ok((log, recovery))
     }
 
-    /// Removes the snapshots that the opening has found unused, and prepares the next segment. With
-    /// [`Options::defers_cleanup`], call it before the first commit.
+    /// Removes the snapshots that [`Log::open`] has found obsolete, and prepares the next segment.
+    /// With [`Options::defers_cleanup`], call it before the first commit.
     ///
     /// # Errors
     /// [`OpenError::Io`].
@@ -240,7 +240,7 @@ impl<F: Files> Log<F> {
     /// # Errors
     /// [`OpenError::Io`].
     pub fn return_space(&mut self, free_bytes: u64) -> Result<(), OpenError> {
-        // These files may have another size than new segments.
+        // The size of an obsolete segment may differ from that of new segments.
         let mut leftover_bytes = 0;
         for &number in &self.leftovers.segments {
             let file = self.files.open_read(&self.dir.join(segment_name(number)));
@@ -262,10 +262,10 @@ impl<F: Files> Log<F> {
     /// Writes the boot number as a record. Also marks a snapshot that was finished before a crash
     /// but not marked.
     ///
-    /// With the record in the chain, no removed record can ever continue the log.
+    /// Once the boot record is in the checksum chain, no trimmed record can ever continue the log.
     fn begin_boot(&mut self, boot: u64, adopt: Option<SnapshotId>) -> Result<(), WriteError> {
         // A crash may have come after a compaction, and before its segments were released. On a
-        // full disk they may be the only space, so this comes first.
+        // full disk they may be the only free space, so release them first.
         self.release_segments()?;
 
         let adopted = adopt.map(|id| self.registry.adopt(id));
@@ -282,7 +282,7 @@ impl<F: Files> Log<F> {
     }
 }
 
-/// The files that an opening has found unused.
+/// The obsolete files that [`Log::open`] has found, and that are removed later.
 #[derive(Default)]
 pub(crate) struct Leftovers {
     /// Compacted segments that cannot be reused. They stay until the next compaction.
@@ -293,13 +293,15 @@ pub(crate) struct Leftovers {
 
 /// Locks the directory of a log.
 pub(crate) fn lock<F: Files>(files: &F, dir: &Path) -> Result<F::Lock, OpenError> {
-    // Locking creates a file, and the directory of another program must stay as it is.
+    // Check the content first: locking creates a file, and a directory of another application must
+    // stay unchanged.
     if let Err(error @ (OpenError::NotALog { .. } | OpenError::Io(_))) = survey(files, dir) {
         return Err(error);
     }
 
-    let lock = files.lock(dir);
-    lock.map_err(|source| Failure::new("lock the directory", dir, source))?
+    files
+        .lock(dir)
+        .map_err(|source| Failure::new("lock the directory", dir, source))?
         .ok_or_else(|| OpenError::Locked {
             dir: dir.to_path_buf(),
         })
@@ -323,7 +325,7 @@ fn open_superblock<F: Files>(
     };
 
     let superblock = Superblock::open(files, dir)?;
-    // Without this check, a wrong identity would make every segment look damaged.
+    // Without this check, a wrong identity would make every segment look corrupt.
     if superblock.facts.identity != identity {
         return Err(OpenError::ForeignIdentity {
             dir: dir.to_path_buf(),
@@ -341,7 +343,7 @@ pub(crate) fn sync_dir<F: Files>(files: &F, dir: &Path) -> Result<(), Failure> {
 }
 
 /// Recovers and checks the content of a directory without changing it. `None` if it has no segment
-/// yet. Opening and [inspection](crate::inspect) share this function.
+/// yet. [`Log::open`] and [inspection](crate::inspect) share this function.
 pub(crate) fn examine<F: Files>(
     segment_dir: &SegmentDir<F>,
     superblock: &Superblock<F>,
@@ -354,13 +356,13 @@ pub(crate) fn examine<F: Files>(
     };
 
     check_base(segment_dir, &superblock.facts, &recovered.index, base)?;
-    // Both agree, but a truncation may have made the term in the index unknown.
+    // Both ids agree, but a truncation may have made the term in the index unknown.
     recovered.index.base = base;
     Ok(Some(recovered))
 }
 
-/// Like [`examine`], but does not check that all entries before the first segment are compacted.
-/// Also returns the last compacted entry as the records state it.
+/// Like [`recover_and_check`], but does not check that all entries before the first segment are
+/// compacted. Also returns the last compacted entry as the records state it.
 pub(crate) fn examine_segments<F: Files>(
     segment_dir: &SegmentDir<F>,
     superblock: &Superblock<F>,
@@ -371,7 +373,7 @@ pub(crate) fn examine_segments<F: Files>(
     let counters = [facts.boot, facts.sequence, facts.segment_last];
     check_counters(&segment_dir.dir, &counters)?;
 
-    // Before recovery, because an outdated superblock names the wrong segments.
+    // Check the superblock before recovery, because an outdated one lists the wrong segments.
     check_unused(segment_dir, numbers, facts)?;
     if facts.segment_last == 0 {
         return Ok(None);
@@ -382,7 +384,7 @@ pub(crate) fn examine_segments<F: Files>(
     check_boot(&segment_dir.dir, superblock, &recovered)?;
 
     // A crash interrupts only one write, so it cannot explain both an incomplete batch and a bad
-    // copy of the superblock. The end of the log is damaged, and the lost copy may have had the
+    // copy of the superblock. The end of the log is corrupt, and the lost copy may have had the
     // watermark that proves it.
     if recovered.trimmed.is_some()
         && superblock.one_copy
@@ -394,19 +396,19 @@ pub(crate) fn examine_segments<F: Files>(
     Ok(Some((recovered, base)))
 }
 
-/// The boot number of the next opening.
+/// The boot number that the log gets when it is opened next.
 pub(crate) fn next_boot<F: Files>(
     facts: &SuperblockFacts,
     recovered: Option<&Recovered<F>>,
 ) -> u64 {
-    // If the newer copy of the superblock is damaged, only the log has the last number.
+    // If the newer copy of the superblock is corrupt, only the segments have the last boot number.
     let last = facts
         .boot
         .max(recovered.map_or(0, |recovered| recovered.boot));
     last + 1
 }
 
-/// See [`Recovery::clean`].
+/// Whether the log ends at the superblock's watermark, or is new. See [`Recovery::clean`].
 pub(crate) fn is_clean<F: Files>(
     facts: &SuperblockFacts,
     recovered: Option<&Recovered<F>>,
@@ -414,13 +416,13 @@ pub(crate) fn is_clean<F: Files>(
     recovered.is_none_or(|recovered| recovered.is_clean(facts.watermark))
 }
 
-/// What a directory contains, judged by the names of its files.
+/// Whether a directory is empty or contains a log, judged by the names of its files.
 pub(crate) enum Survey {
     Empty,
     Log(Names),
 }
 
-/// The files of a log, apart from the superblock.
+/// The segment and snapshot files in the directory of a log.
 #[derive(Default)]
 pub(crate) struct Names {
     /// The numbers of all segments, ascending.
@@ -445,13 +447,15 @@ impl Names {
     }
 }
 
+/// Lists a directory, and decides by the file names whether it is empty or contains a log.
 pub(crate) fn survey<F: Files>(files: &F, dir: &Path) -> Result<Survey, OpenError> {
     let names = match files.list(dir) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Survey::Empty),
         result => result.map_err(|source| Failure::new("list the directory", dir, source))?,
     };
 
-    // The directory has segments of two logs now. Only a repair can tell them apart.
+    // After an interrupted repair, the directory has segments of two logs. Only another repair can
+    // separate them.
     if interrupted_repair(&names).is_some() {
         return Err(OpenError::corrupt(dir, 0, None, Damage::RepairInterrupted));
     }
@@ -461,7 +465,8 @@ pub(crate) fn survey<F: Files>(files: &F, dir: &Path) -> Result<Survey, OpenErro
         return Ok(Survey::Log(of_log));
     }
 
-    // The caller would otherwise create a new log among the remains of the old one.
+    // The superblock is missing. Without an error, the caller would create a new log among the
+    // files of the old one.
     if !of_log.numbers.is_empty() || !of_log.snapshots.is_empty() {
         return Err(OpenError::corrupt(
             &dir.join(SUPERBLOCK),
@@ -471,8 +476,8 @@ pub(crate) fn survey<F: Files>(files: &F, dir: &Path) -> Result<Survey, OpenErro
         ));
     }
 
-    // These do not make a directory a log: a superblock whose creation a crash interrupted, the
-    // lock file, and what file systems put into an empty volume.
+    // A directory with only these files counts as empty: a superblock whose creation a crash
+    // interrupted, the lock file, and the entries that file systems put into an empty volume.
     let ignored = [SUPERBLOCK_NEW, LOCK_FILE, "lost+found", ".snapshot", ".zfs"];
     match names
         .into_iter()
@@ -489,7 +494,7 @@ pub(crate) fn survey<F: Files>(files: &F, dir: &Path) -> Result<Survey, OpenErro
 /// Checks that the superblock is not older than the segments.
 ///
 /// A segment after those in use can contain a checkpoint, if a crash interrupted its activation. It
-/// never contains another record, because those are written only after the superblock counts the
+/// never contains another record, because those are written only after the superblock lists the
 /// segment.
 fn check_unused<F: Files>(
     segment_dir: &SegmentDir<F>,
@@ -525,7 +530,8 @@ fn check_unused<F: Files>(
     Ok(())
 }
 
-/// Checks that the log can go on counting without writing a number that it would refuse to read.
+/// Checks that the boot, segment and sequence numbers are far enough below their limit. Otherwise
+/// the log could write a number that recovery rejects.
 pub(crate) fn check_counters(dir: &Path, counters: &[u64]) -> Result<(), OpenError> {
     if counters.iter().any(|&counter| counter > NUMBER_MAX / 2) {
         return Err(OpenError::corrupt(dir, 0, None, Damage::Counter));
@@ -534,7 +540,7 @@ pub(crate) fn check_counters(dir: &Path, counters: &[u64]) -> Result<(), OpenErr
 }
 
 /// Checks that the boot number in the superblock is not lower than in the log. It is written to the
-/// superblock first, so it can be lower only if the newer copy of the superblock is damaged.
+/// superblock first, so it can be lower only if the newer copy of the superblock is corrupt.
 fn check_boot<F: Files>(
     dir: &Path,
     superblock: &Superblock<F>,
@@ -566,7 +572,7 @@ pub(crate) fn first_segment<F: Files>(
     }
     .encode();
 
-    // The checkpoint comes first, as in `Log::activate`.
+    // Write the checkpoint before the superblock, as in `Log::activate_segment`.
     let (end, chain) = write_checkpoint(&segment, &checkpoint, Position::default(), 0)?;
     superblock.write(|facts| facts.segment_last = number)?;
 
@@ -583,6 +589,7 @@ pub(crate) fn first_segment<F: Files>(
     })
 }
 
+/// Builds the public [`Recovery`] from the recovered state.
 pub(crate) fn describe<F: Files>(recovered: &Recovered<F>, boot: u64, clean: bool) -> Recovery {
     let index = &recovered.index;
     Recovery {
@@ -599,6 +606,7 @@ pub(crate) fn describe<F: Files>(recovered: &Recovered<F>, boot: u64, clean: boo
     }
 }
 
+/// Builds an open [`Log`] from the recovered state.
 pub(crate) fn assemble<F: Files>(
     preparer: Preparer<F>,
     options: Options,
@@ -617,7 +625,7 @@ pub(crate) fn assemble<F: Files>(
     );
 
     let open_files = OpenFiles::new(preparer.segment_dir().clone());
-    // Readers can use the open file.
+    // Let readers share the open file of the active segment.
     open_files.keep(Arc::clone(&active));
 
     // Only `Recovery` needs the kinds. An open log does not keep them up to date.

@@ -1,4 +1,4 @@
-//! Keeps segments open for readers: a limited number, however many segments there are.
+//! An LRU cache of open segment files for readers, which limits the number of file descriptors.
 
 use std::collections::VecDeque;
 use std::path::PathBuf;
@@ -11,12 +11,12 @@ use crate::segment::{Segment, SegmentDir};
 use crate::superblock::Superblock;
 
 /// How many segments stay open. Far below the usual limit of a process (1024 files), and enough for
-/// readers at many places. Opening a file again costs little compared with reading from it.
+/// readers at many positions. Opening a file again costs little compared with reading from it.
 pub(crate) const OPEN_MAX: usize = 64;
 
-/// A segment in use, whether its file is open or not.
+/// The path and header of a segment in use, whether its file is open or not.
 ///
-/// A reader holds it while it reads, so that a compaction knows whether the file may be
+/// A reader holds a reference while it reads, so that a compaction knows whether the file may be
 /// overwritten.
 pub(crate) struct SegmentInfo {
     pub(crate) path: PathBuf,
@@ -32,16 +32,18 @@ impl SegmentInfo {
     }
 }
 
+/// An LRU cache of open segment files.
 pub(crate) struct OpenFiles<F: Files> {
     segment_dir: SegmentDir<F>,
-    /// Never locked during I/O.
+    /// The cached segments. The lock is never held during I/O.
     open: Mutex<Open<F>>,
 }
 
 struct Open<F: Files> {
-    /// Lower segments are compacted. They must not stay open, because that would keep their space.
+    /// The number of the first segment in use. Lower segments must not stay open, because that
+    /// would keep their disk space allocated.
     first: u64,
-    /// The most recently used is the last.
+    /// The open segments, with the most recently used one last.
     segments: VecDeque<Arc<Segment<F>>>,
 }
 
@@ -75,9 +77,9 @@ impl<F: Files> OpenFiles<F> {
             }
         }
 
-        // After unlocking, because opening a file is I/O.
+        // Open the file without the lock, because that is I/O.
         let opened = match self.segment_dir.reopen(&info.header) {
-            // The process has too many open files. Close those kept here, and try again.
+            // The process has too many open files. Close the cached segments, and try again.
             Err(OpenError::Io(failure)) if failure.is_temporary() => {
                 drop(std::mem::take(&mut self.open().segments));
                 self.segment_dir.reopen(&info.header)
@@ -86,12 +88,12 @@ impl<F: Files> OpenFiles<F> {
         };
         let segment = Arc::new(opened?);
 
-        // Another reader may have opened it too. A second handle does no harm.
+        // Another reader may have opened the segment too. A second handle does no harm.
         self.keep(Arc::clone(&segment));
         Ok(segment)
     }
 
-    /// Keeps a segment open. Closes the least recently used one if there are too many.
+    /// Adds an open segment to the cache. Closes the least recently used one if there are too many.
     pub(crate) fn keep(&self, segment: Arc<Segment<F>>) {
         let closed = {
             let mut open = self.open();
@@ -127,7 +129,7 @@ impl<F: Files> OpenFiles<F> {
             }
         }
 
-        // After unlocking, as in `keep`.
+        // Closing a file is I/O, so it happens after unlocking.
         drop(closed);
     }
 

@@ -16,7 +16,7 @@ pub const SEGMENT_BYTES_MIN: u64 = 4096;
 /// The maximum of [`Options::segment_bytes`]. The largest batch is half this size.
 pub const SEGMENT_BYTES_MAX: u64 = 1024 * 1024 * 1024;
 
-/// The options of a log. All but `identity` can change from one opening to the next.
+/// The options of a log. All but `identity` can differ each time the log is opened.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Options {
@@ -27,9 +27,9 @@ pub struct Options {
     /// segments, compaction frees space later. With smaller ones, the log rotates more often, which
     /// costs three syncs instead of one.
     pub segment_bytes: u64,
-    /// Lets the segments grow, so that a small log takes little space. The first segment has this
-    /// size in bytes. Each further one is twice as large, up to `segment_bytes`. It has the same
-    /// limits as `segment_bytes`. Default: none, so all segments have the full size.
+    /// The size of the first segment in bytes, so that a small log takes little space. Each further
+    /// segment is twice as large, up to `segment_bytes`. The same limits apply as for
+    /// `segment_bytes`. Default: none, so all segments have the full size.
     pub first_segment_bytes: Option<u64>,
     /// The maximum payload of a record in bytes. Also the memory that reading one record needs at
     /// most. Default: 2 MiB + 64 KiB, so that a value of 2 MiB fits with its envelope.
@@ -42,8 +42,8 @@ pub struct Options {
     /// Whether threads prepare the next segment and read ahead while the log is opened. Default:
     /// `true`.
     ///
-    /// Without them, the calls that open the log or start a segment take longer. But the order of
-    /// all file operations then depends only on the calls, as simulations need it.
+    /// Without these threads, the calls that open the log or start a segment take longer. But the
+    /// order of all file operations then depends only on the calls, which simulations need.
     pub background: bool,
     /// Whether to keep obsolete files when the log is opened, because they may hold the only copy
     /// of data that the caller then finds corrupt. Old snapshots stay until
@@ -68,7 +68,7 @@ impl Default for Options {
 }
 
 impl Options {
-    /// The default options with this identity.
+    /// Creates the default options with the given identity.
     #[must_use]
     pub fn new(identity: impl Into<Vec<u8>>) -> Self {
         Options {
@@ -77,7 +77,7 @@ impl Options {
         }
     }
 
-    /// Checks all limits.
+    /// Checks that each option is within its limits.
     ///
     /// # Errors
     /// The first option that is out of its range.

@@ -1,4 +1,4 @@
-//! Places in the log: a record by index and term, a byte by segment and offset.
+//! `RecordId` identifies a record by index and term, and `Position` a byte by segment and offset.
 
 /// Index and term of a record.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]

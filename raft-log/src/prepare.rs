@@ -33,7 +33,7 @@ pub(crate) struct SegmentSizes {
 }
 
 impl SegmentSizes {
-    /// The options must be valid.
+    /// Takes the sizes from `options`, which must be valid.
     pub(crate) fn new(options: &Options) -> Self {
         let max = options.segment_bytes as u32;
         let first = options.first_segment_bytes;
@@ -51,6 +51,7 @@ impl SegmentSizes {
     }
 }
 
+/// Creates or recycles the file of the next segment before the log needs it.
 pub(crate) struct Preparer<F: Files> {
     segment_dir: SegmentDir<F>,
     sizes: SegmentSizes,
@@ -58,24 +59,26 @@ pub(crate) struct Preparer<F: Files> {
     stop: Arc<AtomicBool>,
     uses_threads: bool,
     next: Next<F>,
-    /// Whether the last finished attempt found no space. Does not change while another one runs.
+    /// Whether the last finished attempt found no space. It does not change while another attempt
+    /// runs.
     full: bool,
 }
 
-/// The next segment.
+/// The state of the next segment's preparation.
 enum Next<F: Files> {
     None,
-    /// This thread is preparing the segment with this number.
+    /// A background thread is preparing the segment with this number.
     Ordered(JoinHandle<Prepared<F>>, u64),
     Done(Prepared<F>),
 }
 
+/// The parameters for preparing one segment.
 #[derive(Clone, Copy)]
 struct Order {
     number: u64,
     /// The size of a new file.
     size: u32,
-    /// The file to use instead of a new one.
+    /// The spare file to recycle instead of creating a new file.
     spare: Option<Spare>,
 }
 
@@ -96,7 +99,7 @@ impl<F: Files> Preparer<F> {
         }
     }
 
-    /// Lets threads prepare all further segments.
+    /// Lets background threads prepare all further segments.
     pub(crate) fn use_threads(&mut self) {
         self.uses_threads = true;
     }
@@ -132,8 +135,9 @@ impl<F: Files> Preparer<F> {
         };
     }
 
-    /// Creates segment `number` now, if it would otherwise overwrite a compacted segment. Then that
-    /// happens only if the creation has failed for lack of space or descriptors.
+    /// Creates segment `number` in a new file now, if it would otherwise overwrite a compacted
+    /// segment. A compacted segment is then recycled only if the creation fails for lack of space
+    /// or file descriptors.
     pub(crate) fn prefer_new_file(&mut self, number: u64) {
         let would_overwrite = !self.spares.is_empty() && !self.spares.contains(number);
         if matches!(self.next, Next::None) && would_overwrite {
@@ -142,7 +146,8 @@ impl<F: Files> Preparer<F> {
         }
     }
 
-    /// Starts a thread that carries out an order. None if the caller has to do that itself.
+    /// Spawns a thread that prepares a segment. Returns `None` if the caller has to prepare it
+    /// itself.
     fn start_thread(&self, order: Order) -> Option<JoinHandle<Prepared<F>>> {
         if !self.uses_threads {
             return None;
@@ -178,13 +183,13 @@ impl<F: Files> Preparer<F> {
         self.segment_dir.remove(surplus)
     }
 
-    /// Whether there is space, as far as known without waiting.
+    /// Whether there is disk space for the next segment, as far as known without waiting.
     pub(crate) fn space(&mut self) -> Space {
         self.poll();
         if self.full { Space::Full } else { Space::Ready }
     }
 
-    /// Takes the failure of the last attempt, unless it was a lack of space.
+    /// Takes the failure of the last preparation, unless it is temporary, such as a full disk.
     pub(crate) fn take_failure(&mut self) -> Option<Failure> {
         self.poll();
         match std::mem::replace(&mut self.next, Next::None) {
@@ -196,7 +201,7 @@ impl<F: Files> Preparer<F> {
         }
     }
 
-    /// Takes the thread's result, if there is one.
+    /// Collects the background thread's result if it has finished, and updates the disk-full flag.
     fn poll(&mut self) {
         if matches!(&self.next, Next::Ordered(thread, _) if thread.is_finished())
             && let Some(prepared) = self.take_result()
@@ -226,7 +231,7 @@ impl<F: Files> Preparer<F> {
 
         let mut prepared = self.wait(number);
         if is_full(&prepared) && !self.spares.is_empty() {
-            // A compaction has freed files since the segment was ordered.
+            // A compaction has freed files since the preparation began.
             prepared = self.wait(number);
         }
 
@@ -250,13 +255,13 @@ impl<F: Files> Preparer<F> {
         prepared
     }
 
-    /// The next result, ordered now if necessary.
+    /// Starts preparing segment `number` if necessary, and waits for the result.
     fn wait(&mut self, number: u64) -> Prepared<F> {
         self.order(number);
         self.take_result().expect("a segment is ordered")
     }
 
-    /// Waits for the result of the last order, and takes it. None if nothing is ordered.
+    /// Waits for the current preparation, and takes its result. Returns `None` if none was started.
     fn take_result(&mut self) -> Option<Prepared<F>> {
         match std::mem::replace(&mut self.next, Next::None) {
             Next::None => None,
@@ -269,7 +274,7 @@ impl<F: Files> Preparer<F> {
         }
     }
 
-    /// Creates a larger segment instead of the prepared one.
+    /// Creates a segment of `size` bytes instead of the prepared one.
     ///
     /// The prepared file is renamed to the next number, as a spare file. If there is no space for
     /// the larger one, even without the spare files, it gets its name back: smaller batches still
@@ -286,8 +291,9 @@ impl<F: Files> Preparer<F> {
         let mut larger = self.segment_dir.create(number, size, &self.stop);
         // The larger segment is needed now, the spare files only later.
         if is_full(&larger) && !self.spares.is_empty() {
-            let removed = self.segment_dir.remove(self.spares.take_all());
-            removed.map_err(Failure::into_permanent)?;
+            self.segment_dir
+                .remove(self.spares.take_all())
+                .map_err(Failure::into_permanent)?;
             larger = self.segment_dir.create(number, size, &self.stop);
         }
 
@@ -298,9 +304,11 @@ impl<F: Files> Preparer<F> {
                 .map_err(Failure::into_permanent)?;
             self.next = Next::Done(Ok(prepared));
         } else if larger.is_ok() && prepared.header.size < self.sizes.of(aside) {
-            // As a spare, it would be too small again and again, and the segments would never grow.
-            let removed = self.segment_dir.remove([aside]);
-            removed.map_err(Failure::into_permanent)?;
+            // Remove the prepared file. As a spare, it would always be too small, and the segments
+            // would never grow.
+            self.segment_dir
+                .remove([aside])
+                .map_err(Failure::into_permanent)?;
         } else if larger.is_ok() {
             self.spares.keep_next(Spare {
                 number: aside,
@@ -315,7 +323,7 @@ impl<F: Files> Preparer<F> {
 fn prepare<F: Files>(segment_dir: &SegmentDir<F>, order: Order, stop: &AtomicBool) -> Prepared<F> {
     if let Some(spare) = order.spare {
         match segment_dir.recycle(order.number, spare.size, spare.number) {
-            // Another program has deleted the spare file, which had nothing that the log needs.
+            // Another process has deleted the spare file, which had nothing that the log needs.
             Err(failure) if failure.source.kind() == ErrorKind::NotFound => {}
             recycled => return recycled,
         }
@@ -384,12 +392,12 @@ mod tests {
         assert_eq!(preparer.take(2, 0).unwrap().header.size, sizes.of(2));
     }
 
-    /// A failure stays until it is reported, even if another attempt would succeed.
+    /// A failed preparation is kept until it is reported, even if another attempt would succeed.
     #[test]
     fn a_failed_segment_is_not_prepared_again() {
         let home = tempfile::tempdir().unwrap();
         let segment_dir = segment_dir(home.path());
-        // A directory in the place of the file lets its creation fail.
+        // A directory at the segment's path makes its creation fail.
         let obstacle = home.path().join(segment_name(1));
         std::fs::create_dir(&obstacle).unwrap();
         let mut preparer = Preparer::new(segment_dir, SIZES, SpareSegments::default());

@@ -21,10 +21,10 @@ pub(crate) struct ReadAhead {
 }
 
 impl ReadAhead {
-    /// Starts with the segment `first`. Does nothing if no thread can be started.
+    /// Starts the read-ahead thread at segment `first`. Does nothing if no thread can be started.
     pub(crate) fn start<F: Files>(segment_dir: &SegmentDir<F>, first: u64) -> ReadAhead {
         let (numbers, inbox) = channel();
-        // Cannot fail, because the receiver still exists.
+        // Sending cannot fail, because the receiver still exists.
         let _ = numbers.send(first);
 
         let stop = Arc::new(AtomicBool::new(false));
@@ -45,7 +45,7 @@ impl ReadAhead {
         }
     }
 
-    /// Recovery has reached this segment, and needs the next one afterwards.
+    /// Reports that recovery has reached segment `number`, so that the thread reads the next one.
     pub(crate) fn reached(&self, number: u64) {
         if let Some(numbers) = &self.numbers {
             let _ = numbers.send(number + 1);
@@ -76,7 +76,7 @@ fn read_through<F: Files>(
     };
 
     let mut offset = 0;
-    // Checked after each part, so that the end of recovery does not wait for a whole segment.
+    // Check `stop` after each chunk, so that the end of recovery does not wait for a whole segment.
     while !stop.load(Ordering::Relaxed) {
         match file.read_at(buf, offset) {
             Ok(0) | Err(_) => return,

@@ -49,7 +49,7 @@ impl<F: Files> std::fmt::Debug for Reader<F> {
     }
 }
 
-/// Entries that follow each other in one segment.
+/// A run of consecutive entries in one segment, from one seek point to the next.
 struct Extent {
     segment: Arc<SegmentInfo>,
     offset: u32,
@@ -59,15 +59,15 @@ struct Extent {
 /// The result of one attempt to read.
 enum Attempt {
     Done,
-    /// The log was compacted meanwhile, and has the records at another place now.
+    /// The log was compacted meanwhile, and has the records in another segment now.
     Again,
 }
 
-/// The records read so far.
+/// The records that a read has collected so far.
 struct Found {
     /// The index of the next record.
     next: u64,
-    /// The limit for the payloads together. The first record may exceed it.
+    /// The limit on the total size of the payloads. The first record may exceed it.
     bytes_max: usize,
     records: Vec<FoundRecord>,
     payloads: Vec<u8>,
@@ -77,12 +77,12 @@ struct FoundRecord {
     index: u64,
     term: u64,
     kind: u8,
-    /// The place in [`Found::payloads`].
+    /// The byte range of the payload in the shared buffer.
     payload: Range<usize>,
 }
 
 impl Found {
-    /// Whether the limit allows another record with this payload.
+    /// Whether the size limit allows another record with a payload of `payload_bytes`.
     fn has_capacity(&self, payload_bytes: usize) -> bool {
         self.records.is_empty() || self.payloads.len() + payload_bytes <= self.bytes_max
     }
@@ -100,7 +100,8 @@ impl Found {
 
     fn into_records(self) -> Vec<OwnedRecord> {
         let mut payloads = self.payloads;
-        // The last record that is dropped frees the buffer. That may take long.
+        // Shrink the buffer, because it stays allocated until the last record is dropped, which may
+        // take long.
         payloads.shrink_to_fit();
         let payloads = Bytes::from(payloads);
 
@@ -148,7 +149,7 @@ impl<F: Files> Reader<F> {
         self.shared.view().index.snapshot
     }
 
-    /// Totals since the log was opened.
+    /// Returns the counts of commits, syncs and rotations since the log was opened.
     #[must_use]
     pub fn counters(&self) -> Counters {
         self.shared.counters.load()
@@ -196,15 +197,15 @@ impl<F: Files> Reader<F> {
             return Err(ReadError::BeyondEnd { index: from, last });
         }
 
-        // Two more than the bytes fill: the first extent may begin long before `from`, and the last
-        // one may be needed in part.
+        // Take two more extents than `bytes_max` fills: the first extent may begin long before
+        // `from`, and the last one may be needed in part.
         let count = (bytes_max / POINT_BYTES as usize + 2).min(EXTENTS_MAX);
         let points = view
             .index
             .points
             .iter()
             .skip(view.index.point_of(from).unwrap_or(0))
-            // One more, because each extent ends where the next one begins.
+            // Take one more point, because each extent ends where the next one begins.
             .take(count + 1);
         let ends = points
             .clone()
@@ -213,7 +214,7 @@ impl<F: Files> Reader<F> {
             .chain(std::iter::once(last + 1));
 
         let extent = |(point, end): (&Point, u64)| {
-            // As long as this exists, a compaction does not overwrite the file.
+            // As long as this reference exists, a compaction does not overwrite the file.
             let segment = Arc::clone(view.segments.get(&point.segment)?);
             Some(Extent {
                 segment,
@@ -228,9 +229,7 @@ impl<F: Files> Reader<F> {
         let extents = self.locate(found.next, found.bytes_max)?;
         // Extents in one segment share a buffer.
         for same in extents.chunk_by(|one, other| Arc::ptr_eq(&one.segment, &other.segment)) {
-            let Some(Extent { segment, .. }) = same.first() else {
-                continue;
-            };
+            let Extent { segment, .. } = same.first().expect("`chunk_by` yields no empty chunk");
 
             let opened = self.shared.files.get(segment);
             let read = opened
@@ -246,14 +245,14 @@ impl<F: Files> Reader<F> {
                 Ok(true) => {}
                 Ok(false) => return Ok(Attempt::Done),
                 // The file was recycled or removed because the segment was compacted meanwhile.
-                // This is not damage.
+                // This is not corruption.
                 Err(_) if self.is_compacted(segment) => {
                     // The records found so far are valid. The caller continues after them.
                     if !found.records.is_empty() {
                         return Ok(Attempt::Done);
                     }
 
-                    // May contain a part of the record that failed.
+                    // The buffer may contain a part of the record that failed.
                     found.payloads.clear();
                     return match self.compacted(segment, found.next) {
                         Some(error) => Err(error),
@@ -266,14 +265,14 @@ impl<F: Files> Reader<F> {
         Ok(Attempt::Done)
     }
 
-    /// Whether the segment has been compacted, by this log or a later opening of it. If the
-    /// superblock cannot be read, the answer is no, and the caller reports the error that it has.
+    /// Whether the segment has been compacted, by this log or a later opening of it. Returns
+    /// `false` if the superblock cannot be read, so that the caller reports its original error.
     fn is_compacted(&self, segment: &SegmentInfo) -> bool {
         self.shared.files.is_compacted(segment).unwrap_or(false)
     }
 
-    /// The error for a record in a compacted segment. `None` if this log has the record at another
-    /// place now.
+    /// The error for a record in a compacted segment. `None` if this log has the record in another
+    /// segment now.
     fn compacted(&self, segment: &SegmentInfo, index: u64) -> Option<ReadError> {
         let view = self.shared.view();
         let first = view.index.first();
@@ -300,11 +299,11 @@ impl<F: Files> Reader<F> {
     }
 }
 
-/// Converts the error of opening a segment.
+/// Converts the error from opening a segment into a [`ReadError`].
 fn unreadable(error: OpenError, index: u64) -> ReadError {
     match error {
         OpenError::Io(failure) => failure.into(),
-        // There is no damaged byte to report, only a missing file.
+        // There is no corrupt byte to report, only a missing file.
         OpenError::Corrupt {
             file,
             what: Damage::SegmentMissing,
@@ -326,7 +325,8 @@ fn unreadable(error: OpenError, index: u64) -> ReadError {
 }
 
 impl Extent {
-    /// Reads on from the next record. Returns `false` if the limit is reached.
+    /// Reads the entries of this extent from the next wanted index on. Returns `false` if the size
+    /// limit is reached.
     fn read<F: Files>(
         &self,
         window: &mut Window<'_, F>,
@@ -346,7 +346,7 @@ impl Extent {
             let header = window.header(offset).map_err(failed)?.ok_or_else(corrupt)?;
             // Other records, such as metadata, can be between the entries.
             if header.record_type == RecordType::Entry {
-                // The record is valid, but the index promised another one here.
+                // The record is valid, but the in-memory index expects another entry here.
                 if header.index != index {
                     return Err(corrupt());
                 }

@@ -1,10 +1,11 @@
-//! Reads a log, and tells an incomplete write from damage. Changes nothing on the disk.
+//! Crash recovery: reads all segments, and distinguishes a torn write from corruption. It changes
+//! nothing on the disk.
 //!
 //! Every record contains the checksum of the record before it. Recovery follows this chain from the
 //! first segment on, up to the first record that is invalid or does not continue the chain.
 //!
-//! What comes after that is either an incomplete write, which is removed, or damage, which is an
-//! error. It is damage if anything proves that more was durable: the superblock or any valid
+//! The bytes after that point are either a torn write, which is trimmed, or corruption, which is an
+//! error. They are corruption if anything proves that more was durable: the superblock or any valid
 //! record, also a later one, contains a watermark after the end of the last complete batch. (A
 //! watermark says that everything before it was durable when it was written.)
 
@@ -37,15 +38,16 @@ pub struct TrimmedTail {
     pub offset: u64,
     /// The number of removed bytes, as far as it is known.
     ///
-    /// In a new segment this is exact, up to the last nonzero byte. A recycled segment contains old
-    /// bytes, so there it is the end of the last complete record, or the last nonzero byte in the
-    /// area that every write clears after its end (512 to 4607 bytes), if that is later.
+    /// In a new segment the number is exact, up to the last nonzero byte. A recycled segment
+    /// contains old bytes, so there it is the end of the last complete record, or the last nonzero
+    /// byte in the area that every write clears after its end (512 to 4607 bytes), if that is
+    /// later.
     pub bytes: u64,
     /// The number of complete records in the removed bytes.
     pub records: u64,
 }
 
-/// The content of a log.
+/// The state of a log, as recovery has read it from the segments.
 pub(crate) struct Recovered<F: Files> {
     pub(crate) index: Index,
     pub(crate) metadata: Option<Vec<u8>>,
@@ -69,8 +71,8 @@ impl<F: Files> Recovered<F> {
         self.end == watermark && self.trimmed.is_none()
     }
 
-    /// The error for a lost batch after the end of the log, if no crash explains that loss. Returns
-    /// `None` if the log has no segment.
+    /// Returns the corruption error for a lost last batch, for cases that no crash explains.
+    /// Returns `None` if the log has no segment.
     pub(crate) fn last_batch_as_damage(&self) -> Option<OpenError> {
         let file = &self.active.as_ref()?.path;
         let next = Some(self.index.last.saturating_add(1));
@@ -84,11 +86,13 @@ impl<F: Files> Recovered<F> {
 
     /// The total size of the segments in bytes.
     pub(crate) fn bytes(&self) -> u64 {
-        let segments = self.segments.values();
-        segments.map(|segment| u64::from(segment.header.size)).sum()
+        self.segments
+            .values()
+            .map(|segment| u64::from(segment.header.size))
+            .sum()
     }
 
-    /// The part that readers need.
+    /// Converts the recovered state into the view that readers use.
     pub(crate) fn into_view(self) -> View {
         View {
             index: self.index,
@@ -112,9 +116,10 @@ impl<F: Files> Recovered<F> {
     }
 }
 
+/// The state of recovery while it reads the segments in order.
 struct Scan<F: Files> {
     state: Recovered<F>,
-    /// The changes of the current batch. They take effect when its last record is found.
+    /// The changes of the current batch, which take effect when its last record is found.
     staged: Staged,
     staged_metadata: Option<Vec<u8>>,
     staged_base: Option<RecordId>,
@@ -124,7 +129,7 @@ struct Scan<F: Files> {
     base: RecordId,
 }
 
-/// What follows the last record of the chain.
+/// A summary of the bytes after the last record of the checksum chain.
 pub(crate) struct Tail {
     /// The highest watermark in valid records.
     watermark: Position,
@@ -180,10 +185,11 @@ pub(crate) fn recover<F: Files>(
     Ok((scan.state, scan.base))
 }
 
-/// Compares the last compacted entry that follows from reading all records with the one that the
-/// newest checkpoint or compaction record contains. A difference means that entries are missing.
+/// Checks that the recovered index starts at the last compacted entry, as the newest checkpoint or
+/// compaction record states it. A difference means that entries are missing.
 ///
-/// Its term must also fit the next entry. Otherwise, the log could write an invalid checkpoint.
+/// That entry's term must also fit the next entry. Otherwise, the log could write an invalid
+/// checkpoint.
 pub(crate) fn check_base<F: Files>(
     segment_dir: &SegmentDir<F>,
     facts: &SuperblockFacts,
@@ -215,7 +221,8 @@ pub(crate) fn check_base<F: Files>(
     Ok(())
 }
 
-/// In `found`, term 0 means that a truncation has made the term unknown.
+/// Whether two record ids match. In `found`, term 0 means that a truncation has made the term
+/// unknown, and matches any term.
 fn agrees(found: RecordId, stated: RecordId) -> bool {
     found.index == stated.index && (found.term == stated.term || found.term == 0)
 }
@@ -241,8 +248,8 @@ impl<F: Files> Scan<F> {
         };
 
         if first {
-            // The records up to here are in no segment any more. At the end, `check_base` verifies
-            // that all of them were compacted.
+            // The records before this checkpoint are in no segment any more. At the end,
+            // `check_base` verifies that all of them were compacted.
             self.state.index.base = checkpoint.last;
             self.state.index.last = checkpoint.last.index;
             self.state.index.snapshot = checkpoint.snapshot;
@@ -272,12 +279,12 @@ impl<F: Files> Scan<F> {
             || checkpoint.snapshot != self.state.index.snapshot
             || checkpoint.metadata != self.state.metadata
         {
-            // The checkpoint repeats what follows from the records before it. If both differ,
-            // records are missing or damaged.
+            // The checkpoint repeats the state that results from the records before it. If the two
+            // differ, records are missing or corrupt.
             return Err(damaged_checkpoint());
         }
 
-        // No field may be ignored here that counts once this segment is the first.
+        // Use every checkpoint field that would take effect if this segment were the first one.
         self.state.boot = self.state.boot.max(checkpoint.boot);
         self.state.durable = self.state.durable.max(header.watermark);
         self.state.chain = header.crc;
@@ -303,7 +310,7 @@ impl<F: Files> Scan<F> {
         self.restage();
 
         while let Some(header) = window.record(offset).map_err(failed)? {
-            // A valid record that an earlier, incomplete write left here.
+            // The record is valid, but is left over from an earlier torn write.
             if header.chain != chain {
                 break;
             }
@@ -313,7 +320,8 @@ impl<F: Files> Scan<F> {
             self.staged_records += 1;
             offset += header.span() as u32;
 
-            // Also from an incomplete batch: what its watermark says was true when it was written.
+            // The watermark counts even in an incomplete batch, because it was true when it was
+            // written.
             self.state.durable = self.state.durable.max(header.watermark);
             if header.end {
                 let end = Position {
@@ -360,9 +368,10 @@ impl<F: Files> Scan<F> {
 
         let next = Some(self.staged.last() + 1);
         let out_of_order = || OpenError::corrupt(&segment.path, offset.into(), next, Damage::Order);
-        let staged = self.staged.record(&self.state.index, &content, offset);
-        // The log never writes such a record, so it is damage, even if the checksum is correct.
-        staged.map_err(|_| out_of_order())?;
+        // The log never writes such a record, so it is corruption, even if the checksum is correct.
+        self.staged
+            .record(&self.state.index, &content, offset)
+            .map_err(|_| out_of_order())?;
 
         match record_type {
             // A checkpoint is only valid as the first record of a segment.
@@ -421,7 +430,7 @@ impl<F: Files> Scan<F> {
         self.judge_tail(segment, stopped, &tail)
     }
 
-    /// Decides whether the log ends in damage or in an incomplete write.
+    /// Decides whether the log ends in corruption or in a torn write.
     fn judge_tail(
         &mut self,
         segment: &Segment<F>,
@@ -430,7 +439,7 @@ impl<F: Files> Scan<F> {
     ) -> Result<(), OpenError> {
         let end = self.state.end;
         let durable = self.state.durable.max(tail.watermark);
-        // More was durable than is valid now, so this is damage and not an incomplete write.
+        // More was durable than is valid now, so this is corruption and not a torn write.
         if durable > end {
             let next = Some(self.state.index.last + 1);
             return Err(OpenError::corrupt(
@@ -498,7 +507,7 @@ pub(crate) fn read_tail<F: Files>(
     };
 
     let mut offset = stopped;
-    // Up to the end of the segment, because valid records may follow damage anywhere.
+    // Search up to the end of the segment, because valid records may follow corruption anywhere.
     while offset < size {
         let raw = window.raw_at(offset)?;
         if raw.bytes == 0 {
@@ -515,8 +524,8 @@ pub(crate) fn read_tail<F: Files>(
 
         match window.record(offset)? {
             Some(header) => {
-                // Its watermark can prove that the bytes before it were durable, and are damaged
-                // now.
+                // The record's watermark can prove that the bytes before it were durable, and are
+                // corrupt now.
                 tail.watermark = tail.watermark.max(header.watermark);
                 tail.records += 1;
                 let end = offset + RECORD_HEADER_BYTES as u32 + header.length;
@@ -529,7 +538,8 @@ pub(crate) fn read_tail<F: Files>(
     Ok(tail)
 }
 
-/// Where the zeros end that followed a batch that ends at `end`, before the next one was written.
+/// The end of the range that was all zeros after the batch that ends at `end`, before the next
+/// batch was written.
 fn cleared_to(end: u32, header: &SegmentHeader) -> u32 {
     if header.recycled {
         terminator_end(end, header.size)

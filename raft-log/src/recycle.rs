@@ -1,4 +1,4 @@
-//! Keeps files of compacted segments, so that they can become new segments.
+//! Keeps the files of compacted segments as spares, so that they can become new segments.
 //!
 //! Overwriting an existing file is cheaper than filling a new one with zeros, and needs no free
 //! space. A spare file is not open anywhere, and the number in its name is not in use. So
@@ -11,20 +11,21 @@ use crate::prepare::SegmentSizes;
 use crate::segment::SegmentDir;
 use crate::superblock::SuperblockFacts;
 
-/// This many files of compacted segments are always kept.
+/// The number of spare segment files that are always kept.
 const SPARES_MIN: usize = 2;
-/// Limits the space that other files on the disk cannot use.
+/// The maximum number of spare segment files. It limits the disk space that they withhold from
+/// other files.
 const SPARES_MAX: usize = 16;
 
-/// A spare file.
+/// An unused segment file that can be recycled as a new segment.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Spare {
-    /// The number in its name.
+    /// The segment number in the file's name.
     pub(crate) number: u64,
     pub(crate) size: u32,
 }
 
-/// The spare files.
+/// The unused segment files that are kept for recycling.
 #[derive(Debug, Default)]
 pub(crate) struct SpareSegments {
     files: VecDeque<Spare>,
@@ -33,8 +34,8 @@ pub(crate) struct SpareSegments {
 }
 
 impl SpareSegments {
-    /// Takes the files of compacted segments, each with whether it can be reused. Those that can
-    /// have `size` bytes. Returns the files to remove.
+    /// Keeps some of the `released` segments as spares, and returns the numbers of those to remove.
+    /// Each comes with a flag that says whether it is reusable. Reusable files have `size` bytes.
     ///
     /// The log will probably fill as many segments before the next compaction as before the last
     /// one. Without a spare file for each, it would write them twice: zeros, then records.
@@ -64,19 +65,19 @@ impl SpareSegments {
             }
         }
 
-        // From the end, because the first file may be the one for the next segment.
+        // Remove spares from the end, because the first file may be the one for the next segment.
         let surplus = self.files.split_off(limit.min(self.files.len()));
         removed.extend(numbers(surplus));
         removed
     }
 
-    /// Keeps a file that has the name of the next segment.
+    /// Adds a spare file that already has the name of the next segment.
     pub(crate) fn keep_next(&mut self, spare: Spare) {
         self.files.push_front(spare);
     }
 
-    /// Takes the file that becomes segment `number`. A file that already has this name comes first,
-    /// because another one could not be renamed to it.
+    /// Takes the spare file that becomes segment `number`. A file that already has this name comes
+    /// first, because another one could not be renamed to it.
     pub(crate) fn take(&mut self, number: u64) -> Option<Spare> {
         let nth = self.files.iter().position(|spare| spare.number == number);
         // Any other file can be renamed. The oldest is as good as the newest.
@@ -96,7 +97,8 @@ impl SpareSegments {
         self.files.is_empty()
     }
 
-    /// Takes all files of `size` bytes but a few, if they have more space than is free on the disk.
+    /// Takes all spare files except [`SPARES_MIN`], if they occupy more than `free_bytes`. Each
+    /// file has `size` bytes.
     pub(crate) fn take_surplus(&mut self, size: u32, free_bytes: u64) -> Vec<u64> {
         let surplus = self.files.len().saturating_sub(SPARES_MIN);
         if free_bytes >= surplus as u64 * u64::from(size) {
@@ -127,10 +129,10 @@ pub(crate) fn choose_spares<F: Files>(
     let mut spares = SpareSegments::default();
     let mut removed = Vec::new();
 
-    // Highest first, to keep the file that was prepared as the next segment, and then the files
-    // that were compacted last.
+    // Visit the highest number first, to keep the file that was prepared as the next segment, and
+    // then the files that were compacted last.
     for &number in numbers.iter().rev() {
-        // The files of a damaged log may have the only copy of a record.
+        // The files of a corrupt log may have the only copy of a record.
         if in_use.contains(&number) || number < facts.damaged_below {
             continue;
         }
@@ -154,14 +156,14 @@ pub(crate) fn choose_spares<F: Files>(
         }
     }
 
-    // They stay until the next compaction. If the caller finds damage in its own files before,
-    // they may have the only copy of what it lacks.
+    // The spares stay until the next compaction. If the caller finds corruption in its own files
+    // before then, they may have the only copy of the lost data.
     spares.last_released = spares.files.len();
     removed.reverse();
     (spares, removed)
 }
 
-/// The size of a file, if it is a complete segment of this log from an earlier boot.
+/// The size of a segment file, if it is a complete segment of this log from an earlier boot.
 ///
 /// The header is written last, so its file is complete. It may contain another number than the
 /// name, if a crash came after the file was renamed. A file that cannot be read is not reusable,

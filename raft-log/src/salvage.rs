@@ -1,4 +1,4 @@
-//! Repair: reads what is left of a corrupt log, and builds a new log from it.
+//! Repair: reads the intact parts of a corrupt log, and builds a new log from it.
 //!
 //! [`Salvage::open`] reads the newest intact snapshot, and the records after it up to the first
 //! lost one. [`Salvage::repair`] builds a new log from that data. [`Remains`] reads all other
@@ -37,7 +37,7 @@ use scan::Scan;
 pub(crate) use scan::next_record;
 pub use snapshot_copies::{CombinedSnapshot, SNAPSHOT_BLOCK_BYTES, SnapshotCopy};
 
-/// What is known about the end of a corrupt log.
+/// How much is known about the last record and metadata of a corrupt log.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum End {
     /// The last writes are readable, except for [`Salvage::has_lost_last_write`].
@@ -81,13 +81,13 @@ pub struct Salvage<F: Files = OsFiles> {
     /// The newest [fallback](crate::Batch::fallback). `None` if none was stored, or if the
     /// superblock is lost or outdated.
     pub fallback: Option<Vec<u8>>,
-    /// Describes the part that is kept. Its metadata is the newest readable one, and may be
-    /// outdated.
+    /// The state of the part of the log that is kept. Its metadata is the newest readable one, and
+    /// may be outdated.
     pub recovery: Recovery,
-    /// Reads the records that are kept.
+    /// A reader for the records that are kept.
     pub reader: Reader<ReadOnly<F>>,
-    /// The snapshot. It is completely valid, but its mark may be lost, so check that its content
-    /// belongs to this log.
+    /// The newest intact snapshot. It is completely valid, but its mark may be lost, so check that
+    /// its content belongs to this log.
     pub snapshot: Option<SnapshotReader<ReadOnly<F>>>,
     /// The size of the segments with the records that are kept. A repair needs at most this space,
     /// and one more segment.
@@ -113,7 +113,7 @@ impl Salvage<OsFiles> {
     ///
     /// # Errors
     /// [`OpenError::Corrupt`] if no file names the identity, if a file belongs to another log, or
-    /// with [`Damage::Counter`].
+    /// with [`Corruption::Counter`].
     /// Also [`OpenError::Locked`], [`OpenError::UnknownVersion`] and [`OpenError::Io`].
     pub fn open(dir: impl AsRef<Path>) -> Result<Self, OpenError> {
         Salvage::open_with(OsFiles, &absolute(dir.as_ref())?)
@@ -121,7 +121,7 @@ impl Salvage<OsFiles> {
 }
 
 impl<F: Files> Salvage<F> {
-    /// [`Salvage::open`] with other [`Files`].
+    /// Like [`Salvage::open`], but on the file system `files`.
     ///
     /// # Errors
     /// See [`Salvage::open`].
@@ -219,9 +219,10 @@ impl<F: Files> Salvage<F> {
     }
 }
 
-/// The end of intact segments whose last write is lost, if that write has let the log remove files
-/// that the snapshot `newest` replaces. An opening trims any other last write, so a repair trims
-/// this one. `base` is the last compacted entry before that write.
+/// Returns the end of the log before a lost last write, if that write has let the log remove files
+/// that the snapshot `newest` replaces. The segments are otherwise intact. Recovery trims any other
+/// lost last write, so a repair trims this one too. `base` is the last compacted entry before that
+/// write.
 fn end_before_lost_write<F: Files>(
     log: Recovered<F>,
     base: RecordId,
@@ -240,7 +241,7 @@ fn end_before_lost_write<F: Files>(
     })
 }
 
-/// Reads the superblock. `None` if it is missing, or both copies are damaged.
+/// Reads the superblock. `None` if it is missing, or both copies are corrupt.
 fn read_superblock<F: Files>(
     files: &F,
     dir: &Path,
@@ -255,7 +256,7 @@ fn read_superblock<F: Files>(
     }
 }
 
-/// What the checksums of a log's records depend on.
+/// The values that the checksums of a log's records depend on: its identity and a boot number.
 #[derive(Default)]
 pub(crate) struct Origin {
     pub(crate) identity: Vec<u8>,
@@ -271,7 +272,8 @@ impl Origin {
         }
     }
 
-    /// Takes it from the newest valid segment header. `None` if there is none.
+    /// Reads the identity and the boot number from the newest valid segment header. `None` if there
+    /// is none.
     pub(crate) fn in_segments<F: Files>(
         files: &F,
         dir: &Path,

@@ -15,18 +15,18 @@ use crate::options::METADATA_BYTES_MAX;
 use crate::superblock::read_full;
 
 const SUFFIX: &str = ".seg";
-/// Zeros in one write while a segment is filled. Linux caches a write in one piece, and on ext4,
-/// each commit then visits all blocks of the piece that it changes.
+/// The size of each write that fills a new segment with zeros. Linux caches a write as one unit,
+/// and on ext4, each commit then visits all blocks of the unit that it changes.
 const ZERO_BYTES: usize = 64 * 1024;
-/// Zeros between two syncs. Few enough that a commit, which syncs at the same time, does not wait
-/// long.
+/// The number of zero bytes between two syncs while a segment is filled. It is small enough that a
+/// concurrent commit does not wait long for its own sync.
 const ZERO_SYNC_BYTES: u32 = 8 * 1024 * 1024;
-/// Memory for reading a segment, whatever its size.
+/// The maximum size of the read buffer for a segment.
 const WINDOW_BYTES: usize = 64 * 1024;
 const WINDOW_BYTES_MIN: usize = 8 * 1024;
 /// How far the epoch of a lost header may be from the known boot number, in either direction.
 const EPOCH_DISTANCE_MAX: u64 = 1024;
-/// Limit on the positions at which to try the epochs.
+/// The maximum number of offsets at which epochs are tried to rebuild a corrupt segment header.
 const POSITIONS_MAX: usize = 1024;
 
 const ZEROS: [u8; 4096] = [0; 4096];
@@ -38,8 +38,8 @@ pub(crate) fn segment_name(number: u64) -> String {
 /// The number in the name of a segment file. `None` for other names.
 pub(crate) fn segment_number(name: &str) -> Option<u64> {
     let digits = name.strip_suffix(SUFFIX)?;
-    // Only the exact form: unused segments are overwritten or removed, and other files are not
-    // ours.
+    // Accept only the exact form: unused segments are overwritten or removed, and other files do
+    // not belong to the log.
     if digits.len() != 20 || !digits.bytes().all(|byte| byte.is_ascii_digit()) {
         return None;
     }
@@ -55,7 +55,7 @@ pub(crate) struct Segment<F: Files> {
     pub(crate) salt: u32,
 }
 
-/// The directory of a log's segments, with what all new segments have in common.
+/// The directory of a log's segments, with the header fields that all new segments share.
 #[derive(Clone)]
 pub(crate) struct SegmentDir<F: Files> {
     pub(crate) files: F,
@@ -63,13 +63,14 @@ pub(crate) struct SegmentDir<F: Files> {
     pub(crate) identity: Arc<[u8]>,
     pub(crate) epoch: u64,
     pub(crate) payload_max: u32,
-    /// If set, wrong lengths are ignored, and damaged headers are rebuilt with an epoch near this
-    /// boot number.
+    /// The boot number for a salvage. If it is set, wrong file lengths are ignored, and corrupt
+    /// headers are rebuilt with an epoch near this number.
     pub(crate) salvage_boot: Option<u64>,
 }
 
 impl<F: Files> SegmentDir<F> {
-    /// A directory in which no segment is created. Existing ones contain their own settings.
+    /// Creates a `SegmentDir` that only opens existing segments, whose headers contain their own
+    /// settings.
     pub(crate) fn for_reading(files: F, dir: &Path, identity: &[u8]) -> Self {
         SegmentDir {
             files,
@@ -81,7 +82,7 @@ impl<F: Files> SegmentDir<F> {
         }
     }
 
-    /// Like [`for_reading`](Self::for_reading), but also opens segments with a damaged header or a
+    /// Like [`for_reading`](Self::for_reading), but also opens segments with a corrupt header or a
     /// wrong length. `boot` is a boot number of the log, as recent as possible.
     pub(crate) fn for_salvage(files: F, dir: &Path, identity: &[u8], boot: u64) -> Self {
         SegmentDir {
@@ -90,8 +91,8 @@ impl<F: Files> SegmentDir<F> {
         }
     }
 
-    /// Creates a segment of `size` bytes in a new file. It is durable on return, with its name.
-    /// Setting `stop` aborts.
+    /// Creates a segment of `size` bytes in a new file. The file and its name are durable on
+    /// return. Setting `stop` aborts the creation.
     pub(crate) fn create(
         &self,
         number: u64,
@@ -143,7 +144,7 @@ impl<F: Files> SegmentDir<F> {
         }
     }
 
-    /// Writes the file with `write`, and makes its name durable.
+    /// Writes a segment file with `write`, and makes its name durable.
     fn finish(
         &self,
         header: SegmentHeader,
@@ -163,7 +164,8 @@ impl<F: Files> SegmentDir<F> {
                 header,
             }),
             Err(source) => {
-                // An unfinished file only wastes space. If this fails, the next start removes it.
+                // An unfinished file only wastes space. If the removal fails, the next start
+                // removes it.
                 let _ = self.files.remove(&path);
                 Err(Failure::new("make the segment ready", &path, source))
             }
@@ -248,7 +250,7 @@ impl<F: Files> SegmentDir<F> {
         Ok(segment)
     }
 
-    /// Opens a segment again. A different header is an error.
+    /// Reopens a segment, and fails if its header differs from `header`.
     pub(crate) fn reopen(&self, header: &SegmentHeader) -> Result<Segment<F>, OpenError> {
         let segment = self.open(header.number)?;
         if segment.header != *header {
@@ -300,8 +302,8 @@ impl<F: Files> SegmentDir<F> {
         })
     }
 
-    /// The header with which the records in a file verify, whatever has happened to its first block
-    /// or its length. `None` if the file has no record of this log.
+    /// Finds the header with which the records in a segment file verify, even if its first block is
+    /// corrupt or its length is wrong. `None` if the file has no record of this log.
     pub(crate) fn find_header(&self, number: u64) -> io::Result<Option<SegmentHeader>> {
         let file = self.files.open_read(&self.dir.join(segment_name(number)))?;
         let stored = match read_header(&file)? {
@@ -316,7 +318,8 @@ impl<F: Files> SegmentDir<F> {
         header.identity_crc == identity_crc(&self.identity)
     }
 
-    /// The stored header of a file, unless its records need another one.
+    /// Returns the stored header of a segment file if it has the right number. Otherwise tries to
+    /// rebuild the header from the records.
     fn best_header(
         &self,
         file: &F::Handle,
@@ -330,8 +333,8 @@ impl<F: Files> SegmentDir<F> {
         }
     }
 
-    /// Opens a file with the result of [`find_header`](Self::find_header). If the file has been
-    /// recycled since, none of its new records verifies.
+    /// Opens a segment file with the result of [`find_header`](Self::find_header). If the file has
+    /// been recycled since, none of its new records verifies.
     pub(crate) fn open_unchecked(
         &self,
         number: u64,
@@ -346,7 +349,7 @@ impl<F: Files> SegmentDir<F> {
         })
     }
 
-    /// Finds a header with which a record of the file verifies. Only its epoch has to be guessed.
+    /// Rebuilds a lost segment header, by guessing its epoch until a record of the file verifies.
     fn rebuild_header(&self, file: &F::Handle, number: u64) -> io::Result<Option<SegmentHeader>> {
         let (Some(boot), Ok(length)) = (self.salvage_boot, u32::try_from(file.len()?)) else {
             return Ok(None);
@@ -393,7 +396,7 @@ impl<F: Files> SegmentDir<F> {
     }
 }
 
-/// Reads the first block of a segment. A file that is too short for it counts as damaged.
+/// Reads the first block of a segment. A file that is too short for it counts as corrupt.
 fn read_header(file: &impl FileHandle) -> io::Result<Result<SegmentHeader, BadBlock>> {
     let mut block = vec![0; HEADER_BYTES as usize];
     let filled = read_full(file, &mut block, 0)?;
@@ -427,7 +430,7 @@ impl<F: Files> Segment<F> {
         self.window_with(WINDOW_BYTES)
     }
 
-    /// A window that reads about `bytes` at a time, for short reads.
+    /// Creates a buffered reader that reads about `bytes` at a time, for short reads.
     pub(crate) fn window_with(&self, bytes: usize) -> Window<'_, F> {
         Window {
             segment: self,
@@ -441,9 +444,9 @@ impl<F: Files> Segment<F> {
 /// Bytes of a segment that are not a valid record.
 #[derive(Default)]
 pub(crate) struct RawBytes {
-    /// Their number. 0 at the end of the segment.
+    /// The number of bytes. 0 at the end of the segment.
     pub(crate) bytes: u32,
-    /// How many of them are not zero.
+    /// The number of bytes that are not zero.
     pub(crate) nonzero: u32,
     /// One more than the offset of the last nonzero byte.
     pub(crate) nonzero_end: u32,
@@ -455,7 +458,7 @@ pub(crate) struct Window<'a, F: Files> {
     buf: Vec<u8>,
     /// The offset of `buf` in the segment.
     start: u32,
-    /// The smallest read from the file.
+    /// The minimum size of a read from the file, in bytes.
     read_bytes: usize,
 }
 
@@ -464,7 +467,7 @@ impl<F: Files> Window<'_, F> {
         self.segment.header.size
     }
 
-    /// At least one and at most `len` bytes at `offset`. Empty at the end of the segment.
+    /// Returns at least one and at most `len` bytes at `offset`. Empty at the end of the segment.
     pub(crate) fn bytes_at(&mut self, offset: u32, len: usize) -> io::Result<&[u8]> {
         let len = len
             .min(self.size().saturating_sub(offset) as usize)
@@ -476,7 +479,7 @@ impl<F: Files> Window<'_, F> {
 
         let at = match inside(self) {
             Some(at) if at + len <= self.buf.len() => at,
-            // Reads more than is needed now, because records are mostly read in order.
+            // Read more than is needed now, because records are mostly read in order.
             _ => {
                 self.fill(offset, len.max(self.read_bytes))?;
                 0
@@ -489,7 +492,7 @@ impl<F: Files> Window<'_, F> {
             .unwrap_or_default())
     }
 
-    /// Describes the bytes at `offset` up to the next place where a record could begin.
+    /// Describes the bytes at `offset` up to the next offset at which a record could begin.
     pub(crate) fn raw_at(&mut self, offset: u32) -> io::Result<RawBytes> {
         let bytes = self.bytes_at(offset, ZEROS.len())?;
         // The unused end of a segment is zero. Skip it quickly.
@@ -519,15 +522,15 @@ impl<F: Files> Window<'_, F> {
                 Ok(())
             }
             Err(error) => {
-                // After a failed read the content is unknown, so drop it.
+                // After a failed read the buffer's content is unknown, so discard it.
                 self.buf.clear();
                 Err(error)
             }
         }
     }
 
-    /// The header of the record at `offset`, if its checksum is correct and its payload fits into
-    /// the segment.
+    /// Reads the header of the record at `offset`, if its checksum is correct and its payload fits
+    /// into the segment.
     pub(crate) fn header(&mut self, offset: u32) -> io::Result<Option<RecordHeader>> {
         let seed = record_seed(self.segment.salt, offset);
         let number = self.segment.header.number;
@@ -544,7 +547,8 @@ impl<F: Files> Window<'_, F> {
         Ok(fits.then_some(header))
     }
 
-    /// The header of the record at `offset`, if the checksums of header and payload are correct.
+    /// Verifies the record at `offset`, and returns its header if the checksums of header and
+    /// payload are correct.
     pub(crate) fn record(&mut self, offset: u32) -> io::Result<Option<RecordHeader>> {
         let Some(header) = self.header(offset)? else {
             return Ok(None);

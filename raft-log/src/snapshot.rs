@@ -49,7 +49,7 @@ pub struct SnapshotId {
 
 impl SnapshotId {
     /// The byte ranges of the header, the blocks and the footer in the file. A
-    /// [receiver](SnapshotReceiver::valid_bytes) verifies each of them by itself, so each may come
+    /// [receiver](SnapshotReceiver::valid_bytes) verifies each of them separately, so each may come
     /// from another copy. There are none if no snapshot can have this length.
     pub fn parts(self) -> impl Iterator<Item = Range<u64>> {
         let layout = Layout::of_file(self.bytes);
@@ -68,7 +68,7 @@ impl SnapshotId {
         }
     }
 
-    /// Whether a snapshot can have these numbers.
+    /// Whether the index, the term and the file length are valid for a snapshot.
     pub(crate) fn is_possible(&self) -> bool {
         is_valid_id(self.index, self.term) && Layout::of_file(self.bytes).is_some()
     }
@@ -108,7 +108,7 @@ impl<F: Files> Snapshots<F> {
         Snapshots {
             files,
             dir,
-            // Weak, so that a handle alone does not keep the directory locked.
+            // A weak reference, so that a handle alone does not keep the directory locked.
             lock: Arc::downgrade(lock),
             registry,
         }
@@ -165,18 +165,19 @@ impl FinishedSnapshot {
         self.0.id
     }
 
-    /// The payload of its mark.
+    /// The payload of the log record that marks this snapshot.
     pub(crate) fn mark(&self) -> &[u8] {
         &self.0.mark
     }
 
-    /// Whether it was finished in this opening of this log.
+    /// Whether the snapshot was finished in the log that owns `registry`, since that log was
+    /// opened.
     pub(crate) fn belongs_to(&self, registry: &Arc<Registry>) -> bool {
         Arc::ptr_eq(&self.0.registry, registry)
     }
 }
 
-/// Equal values are the same file in the same opening of a log.
+/// Two finished snapshots are equal if they are the same file of the same open log.
 impl PartialEq for FinishedSnapshot {
     fn eq(&self, other: &Self) -> bool {
         self.0.id == other.0.id && self.belongs_to(&other.0.registry)
@@ -191,7 +192,7 @@ fn is_valid_id(index: u64, term: u64) -> bool {
 }
 
 impl SnapshotId {
-    /// The name of its file in the directory of the log.
+    /// The name of the snapshot's file in the directory of the log.
     #[must_use]
     pub fn file_name(&self) -> String {
         name_of(self)
@@ -210,23 +211,24 @@ fn temporary_name(index: u64, term: u64, nth: u64) -> String {
     format!("{}.{nth}{TEMPORARY_SUFFIX}", snapshot_name(index, term))
 }
 
-/// Index and term in the name of a finished snapshot.
+/// Parses the index and the term from the file name of a finished snapshot.
 pub(crate) fn parse_name(name: &str) -> Option<(u64, u64)> {
     let (index, term) = name.strip_suffix(SUFFIX)?.split_once('-')?;
     let number = |digits: &str| {
-        // Otherwise a snapshot could have several names, with and without leading zeros.
+        // Require exactly 20 digits. Otherwise a snapshot could have several names, with and
+        // without leading zeros.
         let canonical = digits.len() == 20 && digits.bytes().all(|byte| byte.is_ascii_digit());
         if canonical { digits.parse().ok() } else { None }
     };
     Some((number(index)?, number(term)?))
 }
 
-/// Whether this is the name of a snapshot, finished or not.
+/// Whether `name` is the file name of a snapshot, finished or not.
 pub(crate) fn is_name(name: &str) -> bool {
     parse_name(name).is_some() || is_temporary(name)
 }
 
-/// Whether this is the name of an unfinished snapshot.
+/// Whether `name` is the file name of an unfinished snapshot.
 pub(crate) fn is_temporary(name: &str) -> bool {
     let parts = name
         .strip_suffix(TEMPORARY_SUFFIX)

@@ -26,7 +26,7 @@
 //!
 //! All values are encoded with postcard.
 //!
-//! | place in the log | content |
+//! | part of the log | content |
 //! | --- | --- |
 //! | metadata | the bytes `RCS1`, an optional [`Identity`] and an optional [`HardState`] |
 //! | record | an [`Entry`], with its index and term, and the kind 0 |
@@ -49,10 +49,10 @@ use crate::{
 
 type Result<T, E = StorageError> = std::result::Result<T, E>;
 
-/// The start of the log's metadata. It identifies this format and its version.
+/// The prefix of the log's metadata, which identifies this format and its version.
 const MAGIC: &[u8] = b"RCS1";
 const ENCODABLE: &str = "postcard can encode all types of raft-core";
-/// How much of the log a start reads at a time.
+/// The number of bytes that `load` reads from the log at a time.
 const LOAD_BYTES: usize = 1 << 20;
 
 /// The durable state of a raft-core node whose state machine is in memory.
@@ -65,7 +65,7 @@ const LOAD_BYTES: usize = 1 << 20;
 #[must_use = "the storage unlocks its directory as soon as it is dropped"]
 pub struct LogStorage {
     log: Log,
-    // These two are the metadata of the log.
+    // `identity` and `hard_state` are stored as the metadata of the log.
     identity: Option<Identity>,
     hard_state: Option<HardState>,
 }
@@ -201,8 +201,11 @@ impl Storage for LogStorage {
         }
 
         if let Some(Snapshot { last, .. }) = job.snapshot {
-            let file = self.log.snapshots().find(last.index.0, last.term.0);
-            let file = file.ok_or(StorageError::SnapshotNotSaved(last))?;
+            let file = self
+                .log
+                .snapshots()
+                .find(last.index.0, last.term.0)
+                .ok_or(StorageError::SnapshotNotSaved(last))?;
             batch.snapshot = Some(if job.replaces_log {
                 SnapshotMark::Installed(file)
             } else {

@@ -1,8 +1,8 @@
 //! The superblock: the identity of the log, the boot number, and which segments are in use.
 //!
-//! It is one file with two copies, 4096 bytes apart. Writes replace the older copy in place. So a
-//! crash damages at most one copy, and a write needs one sync and no free space. Each copy is one
-//! sector.
+//! The superblock is one file with two copies, 4096 bytes apart. Writes replace the older copy in
+//! place. So a crash corrupts at most one copy, and a write needs one sync and no free space. Each
+//! copy is one sector.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -14,10 +14,11 @@ use crate::options::{FALLBACK_BYTES_MAX, IDENTITY_BYTES_MAX};
 use crate::position::{Position, RecordId};
 use crate::segment::unknown_version;
 
-/// The name of a file that exists in a log's directory from its creation on. Only a repair
-/// replaces it.
+/// The file name of the superblock, which exists in a log's directory from its creation on. Only a
+/// repair replaces the file.
 pub const SUPERBLOCK: &str = "superblock";
-/// The name of the file while it is created. Opening ignores it.
+/// The temporary name of a superblock that is being created. [`Log::open`](crate::Log::open)
+/// ignores this file.
 pub(crate) const SUPERBLOCK_NEW: &str = "superblock.new";
 pub(crate) const MAGIC: &[u8; 8] = b"RLOG-SUP";
 const COPY_BYTES: usize = 512;
@@ -26,9 +27,10 @@ pub(crate) const COPY_DISTANCE: u64 = 4096;
 /// The content of a superblock copy.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct SuperblockFacts {
-    /// Rises with each write. The copy with the higher number is valid.
+    /// The sequence number, which each write increments. The copy with the higher number is the
+    /// current one.
     pub(crate) sequence: u64,
-    /// The number of the last opening.
+    /// The boot number, which rises each time the log is opened.
     pub(crate) boot: u64,
     /// The first segment in use. Lower ones are compacted.
     pub(crate) segment_first: u64,
@@ -42,7 +44,7 @@ pub(crate) struct SuperblockFacts {
     pub(crate) is_closed: bool,
     /// The identity of the log.
     pub(crate) identity: Vec<u8>,
-    /// The first segment after the last repair. Files with lower numbers belong to the damaged log.
+    /// The first segment after the last repair. Files with lower numbers belong to the corrupt log.
     pub(crate) damaged_below: u64,
     /// See [`Batch::fallback`](crate::Batch::fallback). Empty if there is none.
     pub(crate) fallback: Vec<u8>,
@@ -53,7 +55,7 @@ impl SuperblockFacts {
         let mut block = Vec::with_capacity(COPY_BYTES);
         block.extend_from_slice(MAGIC);
         block.extend_from_slice(&VERSION.to_le_bytes());
-        // The place of the checksum, which is computed last.
+        // A placeholder for the checksum, which is computed last.
         block.extend_from_slice(&[0; 4]);
 
         for number in [
@@ -118,7 +120,7 @@ impl SuperblockFacts {
                 },
                 is_closed: fields.u32(460)? == 1,
                 identity: fields.bytes(64, identity_bytes)?.to_vec(),
-                // Otherwise, segments in use would be removed.
+                // With a higher number, segments in use would be removed as corrupt.
                 damaged_below: number(320).filter(|&below| below <= first)?,
                 fallback: fields.bytes(332, fallback_bytes)?.to_vec(),
             })
@@ -132,18 +134,20 @@ pub(crate) struct Superblock<F: Files> {
     file: F::Handle,
     path: PathBuf,
     pub(crate) facts: SuperblockFacts,
-    /// Whether one copy was damaged. The other one may then be the older one.
+    /// Whether only one copy was valid when the superblock was read. That copy may be the older
+    /// one.
     pub(crate) one_copy: bool,
 }
 
 impl<F: Files> Superblock<F> {
-    /// Creates the superblock of a new log. It is durable on return, with its name.
+    /// Creates the superblock of a new log. The file and its name are durable on return.
     pub(crate) fn create(files: &F, dir: &Path, facts: SuperblockFacts) -> Result<Self, Failure> {
         let temporary = dir.join(SUPERBLOCK_NEW);
         let path = dir.join(SUPERBLOCK);
         let superblock = Self::create_as(files, &temporary, facts)?;
 
-        // Renamed only when its content is durable, so a file with this name is always complete.
+        // Rename the file only when its content is durable, so a file with this name is always
+        // complete.
         files
             .rename(&temporary, &path)
             .and_then(|()| files.sync_dir(dir))
@@ -151,14 +155,15 @@ impl<F: Files> Superblock<F> {
         Ok(Superblock { path, ..superblock })
     }
 
-    /// Creates a superblock in any file. Its content is durable on return, but not its name.
+    /// Creates a superblock at `path`. Its content is durable on return, but not its name.
     pub(crate) fn create_as(
         files: &F,
         path: &Path,
         facts: SuperblockFacts,
     ) -> Result<Self, Failure> {
-        // Both copies are valid from the start, because a missing one would look like damage. The
-        // higher number is odd, so it belongs to the first place (see `put`).
+        // Both copies are valid from the start, because a missing one would look like corruption.
+        // The higher sequence number is odd, so its copy belongs in the first slot (see
+        // `write_copy`).
         let mut bytes = SuperblockFacts {
             sequence: facts.sequence + 1,
             ..facts.clone()
@@ -187,7 +192,7 @@ impl<F: Files> Superblock<F> {
         })
     }
 
-    /// Reads the newer valid copy.
+    /// Opens the superblock, and reads its newer valid copy.
     pub(crate) fn open(files: &F, dir: &Path) -> Result<Self, OpenError> {
         let path = dir.join(SUPERBLOCK);
         let failed = |source| Failure::of_read("read the superblock", &path, source);
@@ -199,7 +204,7 @@ impl<F: Files> Superblock<F> {
             let mut block = vec![0; COPY_BYTES];
             let filled = read_full(&file, &mut block, copy * COPY_DISTANCE).map_err(failed)?;
             match SuperblockFacts::decode(block.get(..filled).unwrap_or_default()) {
-                // The older copy only counts if the newer one is damaged.
+                // The older copy only counts if the newer one is corrupt.
                 Ok(facts) => {
                     if newest
                         .as_ref()
@@ -208,7 +213,8 @@ impl<F: Files> Superblock<F> {
                         newest = Some(facts);
                     }
                 }
-                // Even if the other copy is valid: the unknown one may be newer.
+                // Fail even if the other copy is valid, because the copy with the unknown version
+                // may be newer.
                 Err(BadBlock::Version(found)) => return Err(unknown_version(path, found)),
                 // A crash may have interrupted the write of this copy. One valid copy is enough.
                 Err(BadBlock::Damaged) => bad += 1,
@@ -225,12 +231,12 @@ impl<F: Files> Superblock<F> {
         })
     }
 
-    /// Changes the content, durably. Overwrites the older copy.
+    /// Applies `change` to the content, and durably overwrites the older copy with the result.
     pub(crate) fn write(
         &mut self,
         change: impl FnOnce(&mut SuperblockFacts),
     ) -> Result<(), Failure> {
-        // Changed in a copy, so that a failed write changes nothing in memory.
+        // Change a clone, so that a failed write changes nothing in memory.
         let mut facts = self.facts.clone();
         facts.is_closed = false;
         change(&mut facts);
@@ -241,14 +247,14 @@ impl<F: Files> Superblock<F> {
         Ok(())
     }
 
-    /// Writes the current copy again. An earlier process may have failed to sync it. Then it can be
-    /// read but is not durable, and a crash during the next write could lose both copies.
+    /// Rewrites and syncs the current copy. An earlier process may have failed to sync it. Then it
+    /// can be read but is not durable, and a crash during the next write could lose both copies.
     pub(crate) fn confirm(&self) -> Result<(), Failure> {
         self.put(&self.facts)
     }
 
     fn put(&self, facts: &SuperblockFacts) -> Result<(), Failure> {
-        // The sequence number decides the place: odd first, even second. This way, a write never
+        // The sequence number decides the slot: odd first, even second. This way, a write never
         // overwrites the newest copy.
         let offset = if facts.sequence % 2 == 1 {
             0
@@ -260,7 +266,8 @@ impl<F: Files> Superblock<F> {
             .write_all_at(&facts.encode(), offset)
             .and_then(|()| {
                 if self.one_copy {
-                    // Damage may have shortened the file. Then its new length must be durable too.
+                    // Corruption may have shortened the file. Then its new length must be durable
+                    // too.
                     self.file.sync_all()
                 } else {
                     self.file.sync_data()
@@ -292,7 +299,7 @@ pub(crate) fn read_full<H: FileHandle + ?Sized>(
 mod tests {
     use super::*;
 
-    /// The bytes of version 2, as in `log_format.rs`.
+    /// Pins the encoding of format version 2, as `log_format.rs` specifies it.
     #[test]
     fn golden_superblock() {
         let facts = SuperblockFacts {
@@ -332,7 +339,7 @@ mod tests {
     const GOLDEN: &str = "524c4f472d53555002000000fe97d72c0900000000000000040000000000000002000000000000000300000000000000\
         030000000000000000040000020000006d65000000000000";
 
-    /// A copy with impossible numbers is damaged, even if its checksum is correct.
+    /// A copy with impossible numbers is corrupt, even if its checksum is correct.
     #[test]
     fn a_copy_with_impossible_numbers_is_damaged() {
         let sound = SuperblockFacts {

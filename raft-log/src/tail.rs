@@ -1,5 +1,5 @@
-//! Makes the disk agree with the result of recovery: the log ends at the recovered end, and all of
-//! it is durable.
+//! Repairs the tail of the last segment after recovery: erases a torn write, and makes all
+//! recovered records durable.
 
 use std::io;
 
@@ -14,19 +14,20 @@ use crate::superblock::read_full;
 /// How many bytes are read and written at a time.
 const REPAIR_BYTES: usize = 64 * 1024;
 
-/// Writes the end of the log again as far as it may not be durable, and fills the rest of the
-/// segment with zeros. `watermark` is the one in the superblock.
+/// Rewrites the part of the log that may not be durable, and fills the rest of the segment with
+/// zeros. `watermark` is the one in the superblock.
 ///
-/// Writing again is necessary because an earlier process may have failed to sync these bytes. The
+/// Rewriting is necessary because an earlier process may have failed to sync these bytes. The
 /// operating system then keeps them in the page cache and considers them written, so a sync alone
 /// would do nothing.
 pub(crate) fn repair_tail<F: Files>(
     recovered: &Recovered<F>,
     watermark: Position,
 ) -> Result<(), Failure> {
-    let Some(segment) = &recovered.active else {
-        return Ok(());
-    };
+    let segment = recovered
+        .active
+        .as_ref()
+        .expect("a recovered log has an active segment");
 
     let end = u64::from(recovered.end.offset);
     let from = if recovered.durable.segment == segment.header.number {
@@ -54,7 +55,8 @@ fn write_again<F: Files>(segment: &Segment<F>, from: u64, to: u64) -> io::Result
         let len = buf.len().min((to - offset) as usize);
         let part = buf.get_mut(..len).unwrap_or_default();
 
-        // Recovery has read these bytes. If they are gone, someone has changed the file since.
+        // Recovery has read these bytes. If they are gone, another process has changed the file
+        // since.
         if read_full(&segment.file, part, offset)? < len {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
@@ -64,8 +66,8 @@ fn write_again<F: Files>(segment: &Segment<F>, from: u64, to: u64) -> io::Result
     Ok(())
 }
 
-/// Fills the segment with zeros from `from` on, so that no later recovery finds remains of an
-/// incomplete write. Parts that are already zero are not written.
+/// Fills the segment with zeros from `from` on, so that no later recovery finds the bytes of a torn
+/// write. Chunks that are already zero are not written.
 fn clear<F: Files>(segment: &Segment<F>, from: u64) -> io::Result<()> {
     let mut buf = vec![0; REPAIR_BYTES];
     let zeros = vec![0; REPAIR_BYTES];
@@ -73,9 +75,9 @@ fn clear<F: Files>(segment: &Segment<F>, from: u64) -> io::Result<()> {
 
     let mut offset = from;
     while offset < size {
-        // Parts end at multiples of their length, so that whole pages are written.
-        let len = buf.len() as u64 - offset % buf.len() as u64;
-        let len = len.min(size - offset) as usize;
+        // Chunks end at multiples of the buffer size, so that whole pages are written.
+        let to_boundary = buf.len() as u64 - offset % buf.len() as u64;
+        let len = to_boundary.min(size - offset) as usize;
         let part = buf.get_mut(..len).unwrap_or_default();
         let zeros = zeros.get(..len).unwrap_or_default();
 

@@ -1,4 +1,4 @@
-//! The threads that write the log.
+//! Spawns the threads that write the log, and marks them for [`is_log_thread`].
 
 use std::cell::Cell;
 use std::io;
@@ -8,8 +8,9 @@ thread_local! {
     static WRITES_LOG: Cell<bool> = const { Cell::new(false) };
 }
 
-/// Whether this crate has started the current thread, to write batches or to prepare a segment.
-/// With it, an implementation of [`Files`](crate::Files) can tell their calls from others.
+/// Whether this crate has started the current thread, to write batches or to prepare a segment. An
+/// implementation of [`Files`](crate::Files) can use this to distinguish the log's I/O from other
+/// I/O.
 #[must_use]
 pub fn is_log_thread() -> bool {
     WRITES_LOG.get()

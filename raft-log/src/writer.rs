@@ -10,9 +10,9 @@
 //! compaction skips the queue. A vote therefore waits behind a record that does not fit.
 //!
 //! So stop submitting records at the first [`Space::Full`] ([`Commit::space`] or
-//! [`Completion::Space`]), while the segment still has room for the queue. Start again at
+//! [`Completion::Space`]), while the segment still has capacity for the queue. Start again at
 //! `Completion::Space(Space::Ready)`. If you stop too late, you get [`Completion::Full`]: that job
-//! and all after it wait. Until there is room, a full queue makes [`Writer::submit`] return the
+//! and all after it wait. Until there is space, a full queue makes [`Writer::submit`] return the
 //! batch instead of blocking, and [`Writer::close`] gives up the waiting jobs with
 //! [`CloseError::Full`].
 
@@ -38,7 +38,7 @@ use crate::reader::Reader;
 use crate::snapshot::{FinishedSnapshot, Snapshots};
 use queue::{Event, Queue, Refused};
 
-/// A [`Batch`] that owns its data. Its parts take effect in the order of the fields.
+/// A [`Batch`] that owns its data. Its operations take effect in the order of the fields.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct OwnedBatch {
@@ -56,7 +56,7 @@ pub struct OwnedBatch {
     pub records: Vec<OwnedRecord>,
     /// See [`Batch::use_reserve`]. Batches before this one in the queue must fit as well.
     pub use_reserve: bool,
-    /// See [`Batch::remove_damaged_files`].
+    /// See [`Batch::remove_corrupt_files`].
     pub remove_damaged_files: bool,
 }
 
@@ -71,7 +71,7 @@ pub enum SnapshotMark {
 }
 
 impl OwnedBatch {
-    /// The approximate size in the log, for the limits of the queue.
+    /// The approximate size of the batch in the log, in bytes, for the limits of the queue.
     fn bytes(&self) -> usize {
         let records: usize = self
             .records
@@ -83,7 +83,7 @@ impl OwnedBatch {
         records + self.metadata.as_ref().map_or(0, Bytes::len) + snapshot + 56
     }
 
-    /// Borrows the batch, for [`Log::commit`].
+    /// Returns a [`Batch`] that borrows the data, for [`Log::commit`].
     #[must_use]
     pub fn as_batch(&self) -> Batch<'_> {
         let mut batch = Batch::new();
@@ -94,8 +94,8 @@ impl OwnedBatch {
         batch
     }
 
-    /// Appends all parts to `batch`, to commit several batches at once. The caller decides whether
-    /// they may [use the reserve](Batch::use_reserve) together.
+    /// Appends all operations to `batch`, to commit several batches at once. The caller decides
+    /// whether they may [use the reserve](Batch::use_reserve) together.
     pub fn add_to<'a>(&'a self, batch: &mut Batch<'a>) {
         if let Some(fallback) = &self.fallback {
             batch.fallback(fallback);
@@ -107,7 +107,8 @@ impl OwnedBatch {
             batch.metadata(metadata);
         }
 
-        // Before the records, because they may continue a log that the snapshot replaces.
+        // Mark the snapshot before the records, because they may continue a log that the snapshot
+        // replaces.
         match &self.snapshot {
             Some(SnapshotMark::Taken(finished)) => batch.snapshot(finished),
             Some(SnapshotMark::Installed(finished)) => batch.install_snapshot(finished),
@@ -123,12 +124,12 @@ impl OwnedBatch {
     }
 }
 
-/// What the writer reports to its callback.
+/// An event that the writer reports to its callback.
 ///
 /// The enum is exhaustive, because a caller that ignores a report may wait forever.
 #[derive(Clone, Debug)]
 pub enum Completion {
-    /// These batches and all before them are durable.
+    /// The batches of this commit, and all before them, are durable.
     Durable(Commit),
     /// There is no space for the oldest batch. It waits, and so do all after it. The writer tries
     /// again by itself, and then reports [`Completion::Durable`].
@@ -151,12 +152,12 @@ pub enum Completion {
         /// The first batch that was being written, if any. After [`WriteError::Invalid`], it is the
         /// invalid one, and not on the disk. Otherwise, it and later ones may be on the disk.
         job: Option<u64>,
-        /// The failure.
+        /// The error that has stopped the writer.
         error: WriteError,
     },
 }
 
-/// One commit of the writer.
+/// The result and statistics of one group commit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Commit {
@@ -168,10 +169,10 @@ pub struct Commit {
     pub records: u64,
     /// The number of bytes in the log.
     pub bytes: u64,
-    /// The time for write and sync.
+    /// The duration of the write and the sync.
     pub took: Duration,
-    /// At [`Space::Full`], stop submitting records: there is no space for the next segment. The
-    /// rest of this one is for the batches in the queue.
+    /// Whether there is space for the next segment. At [`Space::Full`], stop submitting records:
+    /// the rest of the current segment is for the batches in the queue.
     pub space: Space,
 }
 
@@ -253,8 +254,8 @@ pub struct Writer<F: Files = OsFiles> {
 }
 
 impl<F: Files> Writer<F> {
-    /// Starts the thread with default options. `callback` runs on this thread and delays it, so it
-    /// should only pass the event on.
+    /// Starts the writer's thread with default options. `callback` runs on that thread and delays
+    /// it, so it should only pass the event on.
     ///
     /// # Errors
     /// The operating system could not start a thread. The log is dropped.
@@ -265,7 +266,7 @@ impl<F: Files> Writer<F> {
         Writer::spawn_with(log, WriterOptions::default(), callback)
     }
 
-    /// [`Writer::spawn`] with other options.
+    /// Like [`Writer::spawn`], but with the given options.
     ///
     /// # Errors
     /// See [`Writer::spawn`].
@@ -279,7 +280,7 @@ impl<F: Files> Writer<F> {
             options.queue_bytes_max,
         ));
 
-        // Taken now, because the thread will own the log.
+        // Create the handles now, because the thread will own the log.
         let reader = log.reader();
         let snapshots = log.snapshots();
         let worker = Worker {
@@ -327,19 +328,20 @@ impl<F: Files> Writer<F> {
     }
 
     /// Calls [`Log::retire_segments`], and reports [`Completion::Retired`]. On a full disk, nothing
-    /// is reported: check the log again later.
+    /// is reported: scrub the log again later.
     pub fn retire_segments(&self) {
         self.queue.retire();
     }
 
-    /// A handle for reading, from any thread.
+    /// Returns a handle that reads records from any thread.
     #[must_use]
     pub fn reader(&self) -> Reader<F> {
         self.reader.clone()
     }
 
-    /// See [`Log::snapshots`]. Submit the marks of snapshots in the order of their indexes: a mark
-    /// that is older than the newest one is invalid, and ends the writer.
+    /// Returns a handle for snapshots: see [`Log::snapshots`]. Submit the marks of snapshots in the
+    /// order of their indexes: a mark that is older than the newest one is invalid, and ends the
+    /// writer.
     #[must_use]
     pub fn snapshots(&self) -> Snapshots<F> {
         self.snapshots.clone()
@@ -353,11 +355,13 @@ impl<F: Files> Writer<F> {
     /// [`CloseError::Failed`] if the log has failed or the thread has panicked.
     pub fn close(mut self) -> Result<(), CloseError> {
         self.queue.close();
-        match self.thread.take().map(JoinHandle::join) {
-            Some(Ok(result)) => result,
-            Some(Err(panic)) => Err(panicked(self.reader.dir(), panic.as_ref()).into()),
-            // Cannot happen: only `close` and `drop` take the thread.
-            None => Ok(()),
+        let thread = self
+            .thread
+            .take()
+            .expect("only `close` and `drop` take the thread");
+        match thread.join() {
+            Ok(result) => result,
+            Err(panic) => Err(panicked(self.reader.dir(), panic.as_ref()).into()),
         }
     }
 
@@ -380,7 +384,7 @@ impl<F: Files> Drop for Writer<F> {
     }
 }
 
-/// Why the thread stops before everything is written.
+/// Why the writer's thread stops before everything is written.
 enum Stop {
     /// The writer was closed while this batch waited for space.
     Full {
@@ -401,11 +405,12 @@ struct Worker<F: Files> {
     log: Log<F>,
     queue: Arc<Queue>,
     options: WriterOptions,
-    /// Boxed, so that this code is compiled once and not for each callback.
+    /// The callback for completions. It is boxed, so that the writer's code is compiled once and
+    /// not for each callback.
     callback: Box<dyn FnMut(Completion) + Send>,
-    /// The last value that the callback has seen.
+    /// The disk space state that was last reported to the callback.
     reported_space: Space,
-    /// The first batch of the current commit.
+    /// The job number of the first batch in the current commit.
     in_progress: Option<u64>,
 }
 
@@ -446,12 +451,13 @@ impl<F: Files> Worker<F> {
                     job,
                     "no space for the last writes of the log; they were not written"
                 );
-                // The log itself is sound, so the next opening should find it closed.
+                // The log itself is intact, so close it cleanly.
                 self.log.close()?;
                 Err(CloseError::Full { dir, job })
             }
             Err(Stop::Failed(error)) => {
-                // Closed before the report, so that the writer accepts nothing after it.
+                // Close the queue before reporting the failure, so that no batch is accepted
+                // afterwards.
                 self.queue.close();
                 let failed = Completion::Failed {
                     job: self.in_progress,
@@ -473,8 +479,8 @@ impl<F: Files> Worker<F> {
         let mut batches = Vec::new();
         let mut last_retry = Instant::now();
         loop {
-            // Checked in each round and not only after a timeout, because votes may keep the writer
-            // busy without needing a new segment.
+            // Retry a full disk in each iteration and not only after a timeout, because votes may
+            // keep the writer busy without needing a new segment.
             if self.log.space() == Space::Full
                 && last_retry.elapsed() >= self.options.retry_full_after
             {
@@ -489,7 +495,7 @@ impl<F: Files> Worker<F> {
 
             let update_watermark = !self.log.is_watermark_current();
             let has_idle_work = update_watermark || self.log.preparer.is_ordered();
-            // Sleep until there is a batch, or something to do without one.
+            // Sleep until there is a batch, or until idle work is due.
             let timeout = if has_idle_work {
                 Some(self.options.update_watermark_after)
             } else if space == Space::Full {
@@ -505,7 +511,7 @@ impl<F: Files> Worker<F> {
                 Event::Compact(up_to) => self.compact(up_to)?,
                 Event::Retire => match self.log.retire_segments() {
                     Ok(last) => (self.callback)(Completion::Retired { last }),
-                    // A full disk must not stop the writer. The owner checks the log again later.
+                    // A full disk must not stop the writer. The owner scrubs the log again later.
                     Err(WriteError::Full { .. }) => {}
                     Err(error) => return Err(error.into()),
                 },
@@ -523,9 +529,9 @@ impl<F: Files> Worker<F> {
     /// is invalid, those before it become durable first.
     fn write(&mut self, batches: &[OwnedBatch]) -> Result<(), Stop> {
         match self.commit(batches) {
-            // There is no space for all of them, but perhaps for some.
+            // There is no space for all batches, but perhaps for some.
             Err(WriteError::Full { .. }) => {}
-            // One of them is invalid. Those before it must still become durable.
+            // One of the batches is invalid. Those before it must still become durable.
             Err(WriteError::Invalid(_)) if batches.len() > 1 => {}
             result => return Ok(result?),
         }
@@ -562,8 +568,8 @@ impl<F: Files> Worker<F> {
             };
 
             self.queue.set_disk_full(true);
-            // The wait may be long. Without this, damage to the last batch would look like an
-            // incomplete write.
+            // The wait may be long. Without a current watermark, corruption of the last batch would
+            // look like a torn write.
             self.log.update_watermark()?;
 
             if !reported {
@@ -580,7 +586,7 @@ impl<F: Files> Worker<F> {
                         dir,
                     });
                 }
-                // Try again: other programs may have freed space.
+                // Try again: other processes may have freed space.
                 Event::TimedOut | Event::Batches | Event::Retire => {}
             }
         }
@@ -625,8 +631,8 @@ impl<F: Files> Worker<F> {
 
         self.reported_space = commit.space;
         (self.callback)(Completion::Durable(commit));
-        // Keep this until the callback returns. If it panics, the owner may not know of this
-        // commit.
+        // Keep the job number until the callback returns. If it panics, the owner may not know of
+        // this commit.
         self.in_progress = None;
         Ok(())
     }

@@ -1,6 +1,6 @@
-//! All tests of the log are one program, so that the harness is compiled and linked once.
+//! All tests of the log are one binary, so that the harness is compiled and linked once.
 //! `cargo test --test raft-log damage_cases::` runs the tests of one file. Only the tests
-//! that measure or change their whole process are programs of their own.
+//! that measure or change their whole process are binaries of their own.
 #![allow(
     clippy::unwrap_used,
     clippy::indexing_slicing,

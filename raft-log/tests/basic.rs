@@ -58,8 +58,8 @@ fn check(log: &Log) {
 /// Rotation, truncation, compaction and reads, and all of it after reopening.
 #[test]
 fn a_log_keeps_everything_after_reopening() {
-    let dir = tempfile::tempdir().unwrap();
-    let dir = dir.path().join("a/b");
+    let scratch = tempfile::tempdir().unwrap();
+    let dir = scratch.path().join("a/b");
     assert_eq!(peek_identity(&dir).unwrap(), None);
     let (mut log, recovery) = Log::open(&dir, options()).unwrap();
     assert!(
@@ -230,8 +230,8 @@ fn a_directory_of_something_else_is_refused() {
 #[test]
 fn the_directory_is_the_owners_alone() {
     use std::os::unix::fs::PermissionsExt;
-    let dir = tempfile::tempdir().unwrap();
-    let dir = dir.path().join("log");
+    let scratch = tempfile::tempdir().unwrap();
+    let dir = scratch.path().join("log");
     drop(Log::open(&dir, options()).unwrap());
     assert_eq!(
         std::fs::metadata(&dir).unwrap().permissions().mode() & 0o777,
@@ -239,9 +239,9 @@ fn the_directory_is_the_owners_alone() {
     );
 }
 
-/// Not a test: the second process of the next one.
+/// Not a test: the child process that the test of the directory lock starts.
 #[test]
-fn another_process() {
+fn child_process_finds_the_directory_locked() {
     if let Some(dir) = std::env::var_os("RAFT_LOG_SECOND_PROCESS") {
         let opened = Log::open(dir, options());
         assert_matches!(opened, Err(OpenError::Locked { .. }));
@@ -255,7 +255,11 @@ fn a_second_process_is_refused() {
     let dir = tempfile::tempdir().unwrap();
     let second = || {
         let output = hermetic_command(std::env::current_exe().unwrap())
-            .args(["basic::another_process", "--exact", "--nocapture"])
+            .args([
+                "real_file_system::child_process_finds_the_directory_locked",
+                "--exact",
+                "--nocapture",
+            ])
             .env("RAFT_LOG_SECOND_PROCESS", dir.path())
             .output()
             .unwrap();

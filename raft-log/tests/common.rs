@@ -41,7 +41,7 @@ pub(crate) fn open_with(disk: &SimDisk, options: Options) -> Log<SimDisk> {
     Log::open_with(disk.clone(), &dir(), options).unwrap().0
 }
 
-/// Opens a copy of the disk. Returns the last index, or the damage with its file.
+/// Opens a copy of the disk. Returns the last index, or the corruption with its file.
 pub(crate) fn last_or_damage(disk: &SimDisk) -> Result<u64, (PathBuf, Damage)> {
     let disk = disk.fork();
     disk.kill();

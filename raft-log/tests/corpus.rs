@@ -58,7 +58,7 @@ fn every_target_survives_its_corpus() {
     }
 }
 
-/// Otherwise a new target would run only in the fuzzer.
+/// A fuzz target that `TARGETS` lacks would run only in the fuzzer.
 #[test]
 fn every_target_is_listed() {
     let mut targets: Vec<String> = fs::read_dir(home().join("fuzz_targets"))
@@ -113,7 +113,7 @@ fn the_corpus_goes_deep() {
 }
 
 /// The fuzzer found this checkpoint, whose last entry has a term but no index. After a change of
-/// the format, an earlier check might refuse the saved input.
+/// the format, an earlier check might reject the saved input.
 #[test]
 fn the_saved_checkpoint_that_contradicts_itself_is_reached() {
     let bytes = fs::read(home().join("corpus/directory/found_checkpoint_terms")).unwrap();
@@ -347,7 +347,7 @@ proptest! {
 
     /// Random bytes as the input of every target.
     #[test]
-    fn random_bytes_are_survived(bytes in prop::collection::vec(any::<u8>(), 0..1200)) {
+    fn every_fuzz_target_passes_random_bytes(bytes in prop::collection::vec(any::<u8>(), 0..1200)) {
         for (_, function) in TARGETS {
             function(&bytes);
         }
@@ -355,7 +355,7 @@ proptest! {
 
     /// Saved inputs with a few changed bytes, with or without valid checksums.
     #[test]
-    fn changed_inputs_are_survived(
+    fn every_fuzz_target_passes_mutated_corpus_inputs(
         pick in any::<prop::sample::Index>(),
         mode in any::<Option<u8>>(),
         changes in prop::collection::vec((any::<prop::sample::Index>(), any::<u8>()), 1..6),

@@ -175,7 +175,7 @@ fn steps() -> Vec<Step> {
 fn outcome(how: &Careless) -> Result<(), String> {
     let wrap = |disk| CarelessFiles::new(disk, how.clone());
     let sweep = Sweep {
-        // These take long, and would notice no other sync.
+        // Power failures during recovery take long, and would notice no other sync.
         recoveries: false,
         ..Sweep::new("careless", two_pages(), steps(), &wrap)
     };

@@ -1,8 +1,8 @@
-//! Every single damage to a small log: each byte, sector and length of each file, and files that
-//! are missing, exchanged or from elsewhere. Opening then returns correct records, or an error that
-//! names the place. An inspection comes to the same result.
+//! Every single corruption of a small log: each byte, sector and length of each file, and files
+//! that are missing, exchanged or from elsewhere. Opening then returns correct records, or an error
+//! that names the location. An inspection comes to the same result.
 //!
-//! `damage_cases.rs` has damages that need an explanation.
+//! `damage_cases.rs` has corruptions that need an explanation.
 
 use std::collections::HashSet;
 use std::ops::Range;
@@ -19,18 +19,18 @@ use raft_log::{Log, OpenError, Options};
 use raft_log_sim::SimDisk;
 
 /// The maximum memory for opening: 1.5 MiB for the index, two buffers of 64 KiB, and small things.
-/// If a damaged length were trusted, it would take more, because these logs allow records of 512
+/// If a corrupt length were trusted, it would take more, because these logs allow records of 512
 /// MiB.
 const OPEN_BYTES_MAX: u64 = (1536 + 200) * 1024;
 
-/// The log to damage, and its expected content.
+/// The log to corrupt, and its expected content.
 struct Subject {
     disk: SimDisk,
     options: Options,
     steps: Vec<Step>,
     history: History,
     files: Vec<PathBuf>,
-    /// The current segment, and the place of its last batch.
+    /// The current segment, and the byte range of its last batch.
     active: PathBuf,
     last_batch: Range<usize>,
     /// The end of the log in the current segment.
@@ -39,7 +39,7 @@ struct Subject {
     seen: Mutex<HashSet<u64>>,
 }
 
-/// Empty if there is no such file.
+/// The content of a file, which is empty if the file does not exist.
 fn bytes_of(disk: &SimDisk, file: &Path) -> Vec<u8> {
     disk.content(file).unwrap_or_default()
 }
@@ -83,14 +83,14 @@ fn is_segment(file: &Path) -> bool {
 enum Verdict {
     /// Nothing is missing, and the log stays usable.
     Whole,
-    /// An error named the place.
+    /// An error named the location.
     Found,
     /// The last batch was removed as an incomplete write, and reported.
     LastBatchTrimmed,
 }
 
-/// Opens a damaged disk and checks the result. An error must name one of `files`, and no place
-/// after the damage.
+/// Opens a corrupt disk and checks the result. An error must name one of `files`, and no offset
+/// after the corruption.
 fn judge(
     subject: &Subject,
     disk: &SimDisk,
@@ -135,7 +135,7 @@ fn judge(
     let (verdict, history) = if found == history.acknowledged {
         (Verdict::Whole, history.clone())
     } else if found == history.before_last {
-        // The damage may extend beyond the end of the log.
+        // The corruption may extend beyond the end of the log.
         let within = files == [&*subject.active] && subject.last_batch.start <= at.start;
         let reported = recovery.trimmed.as_ref().is_some_and(|trimmed| {
             trimmed.file == subject.active && trimmed.offset <= at.start as u64
@@ -194,7 +194,7 @@ impl Tally {
         verdict
     }
 
-    /// Damages one file. `at` is reduced to the bytes that really changed.
+    /// Corrupts one file. `at` is reduced to the bytes that really changed.
     fn rot(
         &mut self,
         what: &str,
@@ -451,8 +451,8 @@ fn large() -> Vec<Step> {
     steps
 }
 
-/// Damages a large log at a random place: in its last batch, at the start of a file, or anywhere.
-/// `None` if that could make it look like a log that ends earlier: see `damage_cases.rs`.
+/// Corrupts a large log at a random position: in its last batch, at the start of a file, or
+/// anywhere. `None` if that could make it look like a log that ends earlier: see `damage_cases.rs`.
 fn damage_at_random(subject: &Subject, seed: u64, tally: &mut Tally) -> Option<Verdict> {
     let mut rng = Rng::with_seed(seed);
     let mut file = rng.choice(&subject.files)?;

@@ -1,5 +1,5 @@
-//! Damages that need an explanation, and the limits of detection. `damage.rs` tests all simple
-//! ones.
+//! Cases of corruption that need an explanation, and the limits of detection. `damage.rs` tests all
+//! simple ones.
 
 use crate::common::{
     append, assert_matches, content, last_or_damage, open, record, recover, seal, segment,
@@ -37,7 +37,7 @@ fn files_of_other_logs_and_old_copies_are_distinguished() {
 }
 
 /// After a clean close, both copies of the superblock contain the end of the log. So losing one
-/// hides no other damage. F-L20.
+/// hides no other corruption. F-L20.
 #[test]
 fn one_copy_of_the_superblock_is_enough() {
     let (disk, history) = closed_log();
@@ -63,7 +63,7 @@ fn one_copy_of_the_superblock_is_enough() {
     }
 }
 
-/// A read finds damage that happened while the log was open.
+/// A read finds corruption that happened while the log was open.
 #[test]
 fn a_read_verifies() {
     let disk = SimDisk::new();
@@ -82,7 +82,7 @@ fn a_read_verifies() {
     assert_matches!(&error, ReadError::Corrupt { index: 2, file, .. } if *file == segment);
 }
 
-/// The limit that the README explains: without a valid record after it, damage looks like an
+/// The limit that the README explains: without a valid record after it, corruption looks like an
 /// incomplete write. One page of zeros can destroy the end of a batch and the small batch after it.
 /// It is found if one record remains, or after `update_watermark` or `close`.
 #[test]
@@ -107,7 +107,7 @@ fn damage_at_the_end_looks_like_an_incomplete_write() {
         (disk, starts)
     };
     // Writes zeros from the payload of one batch to the end of another. Returns the last index, or
-    // `None` if the damage was found.
+    // `None` if the corruption was found.
     let zeroed = |(disk, starts): (SimDisk, Vec<usize>), from: usize, to: Option<usize>| {
         disk.rot(&segment, |bytes| {
             let end = to.map_or(bytes.len(), |to| starts[to - 1] + 10);
@@ -157,8 +157,8 @@ fn damage_at_the_end_looks_like_an_incomplete_write() {
     }
 }
 
-/// A later version is distinguished from damage, in each kind of file, also if only one copy of the
-/// superblock has it. F-L22.
+/// A later version is distinguished from corruption, in each kind of file, also if only one copy of
+/// the superblock has it. F-L22.
 #[test]
 fn a_later_version_is_no_damage() {
     for (path, copies) in [

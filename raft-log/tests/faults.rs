@@ -116,7 +116,7 @@ fn every_read_of_an_opening_fails_once() {
     }
 }
 
-/// A full disk is reported early, refuses records only when the segment is full, accepts votes and
+/// A full disk is reported early, rejects records only when the segment is full, accepts votes and
 /// compactions, and ends when there is space. F-L10.
 #[test]
 fn a_full_disk_is_no_failure() {

@@ -150,7 +150,7 @@ fn frees_the_name_of_an_open_file<F: Files>(files: &F, dir: &Path) {
 
 fn locking<F: Files>(files: &F, dir: &Path) {
     let holder = files.lock(dir).unwrap().expect("the directory is free");
-    // A refused attempt must not release the lock.
+    // A rejected attempt must not release the lock.
     for _ in 0..2 {
         assert!(files.lock(dir).unwrap().is_none());
     }

@@ -13,7 +13,7 @@ fn open(disk: &SimDisk) -> Log<SimDisk> {
     log
 }
 
-/// The log accepts records up to the highest index. It refuses the next one and stays usable.
+/// The log accepts records up to the highest index. It rejects the next one and stays usable.
 #[test]
 fn the_highest_index_is_kept_and_the_next_refused() {
     for index in [HIGHEST - 2, HIGHEST - 1] {

@@ -1,5 +1,5 @@
 //! Inspection of a log: it changes nothing, and `verify` agrees with opening. `damage.rs` compares
-//! the two for every damage.
+//! the two for every corruption.
 
 use std::io::Write;
 use std::path::{Path, PathBuf};

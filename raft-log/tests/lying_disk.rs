@@ -1,4 +1,4 @@
-//! A disk that reports success but reads or writes at the wrong place, or does not sync. The log
+//! A disk that reports success but reads or writes at the wrong location, or does not sync. The log
 //! never returns a wrong record, and reports the loss if anything on the disk can prove it.
 
 use std::path::PathBuf;
@@ -25,7 +25,8 @@ fn commit(log: &mut Log<SimDisk>, nth: u64) -> Result<(), WriteError> {
     log.commit(&batch)
 }
 
-/// Batches of two records, some segments and a compaction. The second opening may find the damage.
+/// Batches of two records, some segments and a compaction. The second opening may find the
+/// corruption.
 fn workload(disk: &SimDisk) -> Result<(), OpenError> {
     let mut log = open(disk)?;
     for nth in 1..=BATCHES {
@@ -49,7 +50,7 @@ fn open(disk: &SimDisk) -> Result<Log<SimDisk>, OpenError> {
     Ok(try_open(disk)?.0)
 }
 
-/// Reads every record. Returns how many are damaged, and fails if one is wrong.
+/// Reads every record. Returns how many are corrupt, and fails if one is wrong.
 fn read_all(log: &Log<SimDisk>) -> u64 {
     let reader = log.reader();
     let mut damaged = 0;
@@ -69,7 +70,7 @@ fn read_all(log: &Log<SimDisk>) -> u64 {
     damaged
 }
 
-/// Whether opening reports damage. Otherwise the whole log must be there.
+/// Whether opening reports corruption. Otherwise the whole log must be there.
 fn found_or_whole(disk: &SimDisk, what: &str) -> bool {
     match open(disk) {
         Err(OpenError::Corrupt { .. }) => true,
@@ -95,7 +96,7 @@ fn places(disk: &SimDisk) -> Vec<(PathBuf, u64)> {
         .collect()
 }
 
-/// Every write of a workload goes to each of these places. F-L6.
+/// Every write of a workload goes to each of the misdirection targets. F-L6.
 #[test]
 #[ignore = "slow; use cargo xtask test"]
 fn a_misdirected_write_is_found_or_harmless() {
@@ -132,7 +133,7 @@ fn a_misdirected_write_is_found_or_harmless() {
     assert!(found > 1100);
 }
 
-/// Every read of an opening and of a reader comes from each of these places. F-L6.
+/// Every read of an opening and of a reader comes from each of the misdirection targets. F-L6.
 #[test]
 fn a_misdirected_read_returns_no_wrong_record() {
     let disk = SimDisk::new();
@@ -180,7 +181,7 @@ fn a_misdirected_read_returns_no_wrong_record() {
 }
 
 /// One sync does nothing, and the power fails some operations later. The log is complete up to some
-/// batch, or the damage is reported if a durable record proves it. F-L5.
+/// batch, or the corruption is reported if a durable record proves it. F-L5.
 #[test]
 fn a_lying_sync_loses_no_batch_in_the_middle() {
     let dry = SimDisk::new();

@@ -1,5 +1,6 @@
 //! Memory does not depend on the size of the log: with ten times the data, the peak is at most 10 %
-//! higher. This is a program of its own, because the allocator counts all threads of the process.
+//! higher. This is a test binary of its own, because the allocator counts all threads of the
+//! process.
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, missing_docs)]
 
 use std::path::Path;
@@ -26,7 +27,7 @@ fn options() -> Options {
     options
 }
 
-/// The additional memory that was used at once.
+/// The peak of the additional memory that the closure uses.
 fn peak(what: impl FnOnce()) -> usize {
     let before = PEAK.current_usage();
     PEAK.reset_peak_usage();

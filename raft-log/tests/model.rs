@@ -32,7 +32,7 @@ proptest! {
 
     /// The log equals the model at the end, and after a power failure.
     #[test]
-    fn like_a_vector(steps in steps(), seed in any::<u64>()) {
+    fn log_matches_the_model_on_the_simulated_disk(steps in steps(), seed in any::<u64>()) {
         let disk = SimDisk::new();
         let history = run(&disk, &dir(), &options(), &steps, false);
         prop_assert_eq!(&history.error, &None);
@@ -46,10 +46,10 @@ proptest! {
     #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::with_cases(8) })]
 
     #[test]
-    fn like_a_vector_on_real_files(steps in steps()) {
+    fn log_matches_the_model_on_real_files(steps in steps()) {
         let temporary = tempfile::tempdir().unwrap();
         let mut options = options();
-options.background = true;
+        options.background = true;
         let history = run(&OsFiles, temporary.path(), &options, &steps, true);
         prop_assert_eq!(&history.error, &None);
         let checked = check_recovery(&OsFiles, temporary.path(), &options, &history);

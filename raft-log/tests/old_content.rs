@@ -1,5 +1,5 @@
-//! Old content with valid checksums, which only one comparison can detect: an old record, an old
-//! superblock, and a checkpoint that contradicts the previous segment.
+//! Opening detects stale data with valid checksums, although only one comparison can reveal each
+//! case: an old record, an old superblock, and a checkpoint that contradicts the previous segment.
 
 use crate::common::{
     append, assert_matches, content, last_or_damage, open, record, segment, superblock, try_open,
@@ -39,9 +39,9 @@ fn an_old_record_in_the_last_place_of_a_segment_is_found() {
     assert_eq!(last_or_damage(&disk), Err((second, Damage::Checkpoint)));
 }
 
-/// A superblock from before the last opening, in the same segments. Its watermark is old, so damage
-/// at the end would look like an incomplete write. The boot record in the log reveals it. But if
-/// one copy is damaged, the other one may be older. F-L20.
+/// A superblock from before the last opening, in the same segments. Its watermark is old, so
+/// corruption at the end would look like an incomplete write. The boot record in the log reveals
+/// it. But if one copy is corrupt, the other one may be older. F-L20.
 #[test]
 fn a_superblock_of_an_earlier_boot_is_found() {
     let disk = SimDisk::new();

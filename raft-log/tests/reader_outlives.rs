@@ -29,7 +29,7 @@ fn is_compacted<F: Files>(reader: &Reader<F>, index: u64) -> bool {
 }
 
 /// The log is compacted and recycles its files. The old reader finds its records, or reports that
-/// they are compacted, and never damage.
+/// they are compacted, and never corruption.
 fn follow<F: Files>(disk: &SimDisk, reader: &Reader<F>) {
     let last = reader.last_index();
     assert!((1..=last).all(|index| !is_compacted(reader, index)));
@@ -70,7 +70,7 @@ fn a_verified_reader_outlives_its_inspection() {
     follow(&disk, &reader);
 }
 
-/// Damage is still reported as damage, also in the header of a segment.
+/// Corruption is still reported as corruption, also in the header of a segment.
 #[test]
 fn damage_is_not_taken_for_a_compaction() {
     for with_header in [false, true] {

@@ -1,4 +1,4 @@
-//! Repairs damaged logs: what is kept, what is known about the rest, and a power loss at every file
+//! Repairs corrupt logs: what is kept, what is known about the rest, and a power loss at every file
 //! operation of a repair.
 
 use std::collections::{BTreeMap, HashMap};
@@ -203,7 +203,7 @@ fn random_damage_is_described_truthfully_and_repaired() {
         let written = Written::random(&mut rng);
         let disk = &written.disk;
         damage(disk, &mut rng);
-        // Damage that an opening does not notice must have cost nothing.
+        // Corruption that an opening does not notice must have cost nothing.
         if let Ok((log, _)) = try_open(&disk.fork()) {
             assert_eq!(log.last_index(), written.last().index);
             assert_eq!(log.metadata(), Some(&*written.metadata));
@@ -418,7 +418,7 @@ fn checks_name_every_damaged_file() {
         errors.into_iter().map(file).collect()
     };
 
-    // Damage to a header or a checkpoint hides where the segment before it ends.
+    // Corruption of a header or a checkpoint hides where the segment before it ends.
     for at in [20, 520, 1000] {
         let disk = SimDisk::new();
         let mut log = open(&disk);
@@ -533,7 +533,7 @@ fn two_damaged_copies_of_a_snapshot_complete_each_other() {
     let log = open(&SimDisk::new());
     let id = copies[0].snapshots()[0];
     let mut receiver = log.snapshots().receive(id).unwrap();
-    let copies = copies.map(|it| it.open_snapshot(RecordId { index: 7, term: 1 }));
+    let copies = copies.map(|copy| copy.open_snapshot(RecordId { index: 7, term: 1 }));
     let mut used = Vec::new();
     for part in id.parts() {
         let length = (part.end - part.start) as usize;
@@ -724,7 +724,9 @@ fn an_end_that_a_cut_may_have_moved_is_unknown() {
     let (index, ends) = partly_used_segment(&disk);
 
     for (&end, kept) in ends.iter().zip(index - 2..) {
-        for (length, losses) in (end..end + 50).flat_map(|at| (0..4).map(move |it| (at, it))) {
+        for (length, losses) in
+            (end..end + 50).flat_map(|at| (0..4).map(move |losses| (at, losses)))
+        {
             let found = salvage(&resized(&disk, length, losses)).unwrap();
             assert_eq!(found.end, End::Unknown, "length {length}, losses {losses}");
             assert_eq!(found.kept.index, kept);
@@ -858,7 +860,10 @@ fn a_log_of_a_newer_version_is_neither_opened_nor_repaired() {
     three_segments(&disk);
     for file in disk.files() {
         disk.rot(&file, |bytes| {
-            for block in bytes.chunks_mut(4096).filter(|it| it.starts_with(b"RLOG")) {
+            for block in bytes
+                .chunks_mut(4096)
+                .filter(|block| block.starts_with(b"RLOG"))
+            {
                 block[8] = 3;
                 seal_block(block);
             }

@@ -301,7 +301,7 @@ fn a_mark_sees_the_records_of_its_own_batch() {
     assert_eq!((log.first_index(), log.last_index()), (1, 4));
 }
 
-/// A snapshot that contradicts the newest mark or the last compaction is refused, and nothing is
+/// A snapshot that contradicts the newest mark or the last compaction is rejected, and nothing is
 /// written. F-L25.
 #[test]
 fn what_contradicts_the_newest_mark_is_refused() {
@@ -342,7 +342,7 @@ fn what_contradicts_the_newest_mark_is_refused() {
     log.commit(Batch::new().snapshot(&newest)).unwrap();
     log.commit(Batch::new().truncate_from(7)).unwrap();
 
-    // These are refused before they are finished.
+    // These are rejected before they are finished.
     for (index, term) in [(5, 3), (6, 4), (6, 3)] {
         let late = try_write(&log.snapshots(), index, term, b"late").unwrap_err();
         assert_matches!(late, SnapshotWriteError::Superseded { .. });
@@ -411,7 +411,7 @@ fn only_what_is_there_can_be_marked() {
     log.commit(Batch::new().install_snapshot(&second)).unwrap();
     assert_eq!(read(&log, &second.id()), b"two");
 
-    // After a refused batch, another snapshot can have the same name.
+    // After a rejected batch, another snapshot can have the same name.
     let next = write_snapshot(&log, 9, 1, b"one");
     let gap = record(12, b"");
     let error = refused(log.commit(Batch::new().install_snapshot(&next).append(gap)));
@@ -498,7 +498,7 @@ fn an_opening_marks_or_removes_unmarked_snapshots() {
     assert_eq!(recovery.snapshot, Some(held), "it is marked by now");
     assert_eq!(read(&log, &held), [5; 9000]);
 
-    // One damaged byte in the middle. Header and footer are valid, but the snapshot is not marked.
+    // One corrupt byte in the middle. Header and footer are valid, but the snapshot is not marked.
     rotten.rot(&dir().join(name), |bytes| bytes[5000] ^= 1);
     let (log, recovery) = recover(&rotten);
     assert_eq!(

@@ -1,5 +1,5 @@
-//! Damaged snapshot files, and payloads in chunks of any size. No wrong payload is returned, and
-//! every error names the place.
+//! Corrupt snapshot files, and payloads in chunks of any size. No wrong payload is returned, and
+//! every error names the location.
 
 use std::io::{ErrorKind, Read, Write};
 use std::path::{Path, PathBuf};
@@ -61,7 +61,7 @@ fn unit_of(at: usize, file_bytes: usize) -> u64 {
     }
 }
 
-/// The place and the damage in an error of a reader.
+/// The offset and the kind of corruption in an error of a reader.
 fn place(error: std::io::Error, file: &Path) -> (u64, SnapshotDamage) {
     assert_eq!(error.kind(), ErrorKind::InvalidData, "{error}");
     match error.downcast::<SnapshotReadError>().unwrap() {
@@ -78,7 +78,8 @@ fn place(error: std::io::Error, file: &Path) -> (u64, SnapshotDamage) {
 }
 
 impl Subject {
-    /// Reads a damaged file. Returns where the damage was found, and checks the payload before it.
+    /// Reads a corrupt file. Returns where the corruption was found, and checks the payload before
+    /// it.
     fn read(&self) -> Result<Vec<u8>, (u64, SnapshotDamage)> {
         let mut reader = match self.log.snapshots().open(&self.id) {
             Ok(reader) => reader,
@@ -97,7 +98,7 @@ impl Subject {
         }
     }
 
-    /// Sends damaged bytes to a receiver, which must refuse them and leave no file.
+    /// Sends corrupt bytes to a receiver, which must reject them and leave no file.
     fn refuses(&self, bytes: &[u8]) {
         let mut receiver = self.log.snapshots().receive(self.id).unwrap();
         let mut result = Ok(());
@@ -128,7 +129,7 @@ impl Subject {
         self.disk.rot(&self.file, |file| *file = bytes.to_vec());
     }
 
-    /// Opens the log with a damaged snapshot. Returns the damage, or `None` if only reading can
+    /// Opens the log with a corrupt snapshot. Returns the corruption, or `None` if only reading can
     /// find it.
     fn opens(&self) -> Option<(u64, Damage)> {
         let disk = self.disk.fork();
@@ -272,7 +273,7 @@ fn pages_and_blocks() {
     subject.refuses(&other);
 }
 
-/// Opening, reading and receiving distinguish a later version from damage.
+/// Opening, reading and receiving distinguish a later version from corruption.
 #[test]
 fn a_later_version() {
     let subject = subject();
@@ -302,7 +303,7 @@ fn a_later_version() {
     assert_matches!(opened, Err(OpenError::UnknownVersion { found: 2, .. }));
 }
 
-/// Impossible lengths are refused before a file is created.
+/// Impossible lengths are rejected before a file is created.
 #[test]
 fn impossible_lengths() {
     let subject = subject();
@@ -333,7 +334,7 @@ proptest! {
     /// The chunks in which a payload is written, read or sent do not matter. Chunks can be lost and
     /// sent again, also by another node. F-L26.
     #[test]
-    fn any_chunks(
+    fn snapshot_round_trips_with_any_chunk_sizes(
         (payload_bytes, seed) in (0..20_000usize, any::<u64>()),
         chunks in prop::collection::vec(1usize..6000, 1..20),
         lost in prop::collection::vec(any::<bool>(), 1..7),

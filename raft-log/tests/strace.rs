@@ -1,7 +1,7 @@
 //! System calls that fail or kill the process, on a real file system: each sync and each write of a
 //! workload in turn. Also checks the order of the calls: write, sync, acknowledge.
 //!
-//! The workload is this program, started again under `strace`. It prints what was acknowledged. A
+//! The workload is this binary, started again under `strace`. It prints what was acknowledged. A
 //! killed process loses nothing that the kernel has, so only the order of the calls can prove a
 //! sync.
 #![cfg(target_os = "linux")]
@@ -15,7 +15,7 @@ use std::time::Instant;
 use raft_log::{Batch, Log, Options, Record, WriteError};
 use xtask_process::hermetic_command;
 
-/// Tells [`workload`] its directory.
+/// The environment variable that tells the child process its directory.
 const WORKLOAD_DIR: &str = "RAFT_LOG_WORKLOAD";
 const STEPS: usize = 18;
 
@@ -143,9 +143,9 @@ fn say(line: &str) {
     println!("\n{line}");
 }
 
-/// Not a test: the program that the other tests run under `strace`.
+/// Not a test: the child process that the other tests run under `strace`.
 #[test]
-fn workload() {
+fn child_process_runs_the_workload() {
     let Some(dir) = std::env::var_os(WORKLOAD_DIR) else {
         return;
     };
@@ -203,7 +203,7 @@ impl Run {
             .args(["-e", "trace=write,pwrite64,fdatasync,fsync,/rename.*,/unlink.*,openat,ftruncate,fallocate"])
             .args(arguments)
             .arg(std::env::current_exe().unwrap())
-            .args(["strace::workload", "--exact", "--nocapture", "--test-threads=1"])
+            .args(["strace::child_process_runs_the_workload", "--exact", "--nocapture", "--test-threads=1"])
             .env(WORKLOAD_DIR, dir)
             .stdin(Stdio::null())
             .output()
@@ -247,8 +247,11 @@ impl Run {
     /// One call has failed. Either the log accepts no more writes, or it continues: if there was no
     /// space, or if the call only prepared a segment, which is then created again.
     fn check_honesty(&self, what: &str) {
-        let failed = self.calls.iter().position(|call| call.contains("INJECTED"));
-        let failed = failed.unwrap_or_else(|| panic!("{what}: no call has failed"));
+        let failed = self
+            .calls
+            .iter()
+            .position(|call| call.contains("INJECTED"))
+            .unwrap_or_else(|| panic!("{what}: no call has failed"));
         let made_again = self.calls.get(failed + 1).is_some_and(|next| {
             next.starts_with("unlink") && next.contains(".seg") && next.ends_with("= 0")
         });

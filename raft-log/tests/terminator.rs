@@ -105,8 +105,8 @@ fn zeros_follow_a_checkpoint() {
     assert_eq!((recovery.last_index, recovery.trimmed), (1, None));
 }
 
-/// Old bytes in a recycled segment are neither damage nor an incomplete write. If the log was not
-/// closed, opening clears them.
+/// Old bytes in a recycled segment are neither corruption nor an incomplete write. If the log was
+/// not closed, opening clears them.
 #[test]
 fn old_bytes_after_the_end_are_ignored() {
     for watermark in [false, true] {

@@ -1,4 +1,4 @@
-//! The watermark in the superblock says how far the log is durable. So damage to the very last
+//! The watermark in the superblock says how far the log is durable. So corruption of the very last
 //! batch is found too.
 
 use std::time::Duration;
@@ -34,8 +34,8 @@ fn updating_the_watermark_writes_only_the_superblock() {
     assert!(!recover(&disk).0.is_watermark_current());
 }
 
-/// Every flipped bit of the last batch is reported as damage if the watermark covers it. Without
-/// the watermark, it looks like an incomplete write, and the batch is trimmed.
+/// Every flipped bit of the last batch is reported as corruption if the watermark covers it.
+/// Without the watermark, it looks like an incomplete write, and the batch is trimmed.
 #[test]
 fn damage_before_the_watermark_is_always_found() {
     let disk = SimDisk::new();
@@ -106,8 +106,8 @@ fn an_incomplete_write_after_the_watermark_is_trimmed() {
     assert!(trimmed > 0 && clean > 0, "{trimmed} trimmed, {clean} clean");
 }
 
-/// A crash during an update loses nothing, whatever part of the write reaches the disk. Damage to
-/// the copy that was written loses nothing either, if the log itself is intact.
+/// A crash during an update loses nothing, whatever part of the write reaches the disk. Corruption
+/// of the copy that was written loses nothing either, if the log itself is intact.
 #[test]
 fn a_torn_watermark_update_loses_nothing() {
     for rotated in [false, true] {

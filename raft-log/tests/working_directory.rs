@@ -1,4 +1,4 @@
-//! This test changes the working directory of its process, so it is a program of its own.
+//! This test changes the working directory of its process, so it is a test binary of its own.
 #![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
 use std::env::{set_current_dir, temp_dir};

@@ -25,7 +25,7 @@ fn vote(job: u64) -> OwnedBatch {
     batch
 }
 
-/// Nothing happens without a batch, a compaction or a close.
+/// Options whose timers never fire, so the writer acts only on a batch, a compaction or a close.
 fn patient() -> WriterOptions {
     let mut writer_options = WriterOptions::default();
     writer_options.queue_batches_max = 2;
@@ -87,7 +87,7 @@ fn left(disk: &SimDisk) -> (u64, bool, Option<Vec<u8>>) {
     (recovery.last_index, recovery.clean, metadata)
 }
 
-/// While a batch waits for space, the superblock contains the end of the log. So damage to
+/// While a batch waits for space, the superblock contains the end of the log. So corruption of
 /// acknowledged batches never looks like an incomplete write, also after a compaction.
 #[test]
 fn the_watermark_is_updated_while_a_batch_waits_for_space() {
@@ -132,7 +132,7 @@ fn closing_tries_once_more() {
     assert_eq!(left(&disk), (waits, true, Some(b"a vote".to_vec())));
 }
 
-/// Dropping the writer does the same, without a result.
+/// Like closing, dropping the writer does not wait for space, but it returns no result.
 #[test]
 fn dropping_does_not_wait_for_space() {
     let (disk, writer, tell) = spawn(patient());

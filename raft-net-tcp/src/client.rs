@@ -1,4 +1,4 @@
-//! Sends requests and receives answers, many at a time, on one connection.
+//! [`Client`]: sends concurrent requests on one connection, and matches the responses to them.
 
 use std::collections::{HashMap, HashSet};
 use std::net::SocketAddr;
@@ -31,6 +31,7 @@ pub struct Client {
     connection: Arc<ClientConnection>,
 }
 
+/// The state that all clones of a [`Client`] share.
 #[derive(Debug)]
 struct ClientConnection {
     hello: Hello,
@@ -49,7 +50,7 @@ impl Drop for ClientConnection {
     }
 }
 
-/// Fails the requests when the connection's task ends, also if its runtime drops it.
+/// Fails the pending requests when the connection's task ends, also if its runtime drops the task.
 struct EndOfTask {
     queue: Arc<SendQueue>,
     requests: Arc<Requests>,
@@ -57,7 +58,7 @@ struct EndOfTask {
 
 impl EndOfTask {
     fn fail_requests(&self, reason: &CloseReason) {
-        // Closed first, so that the list of unsent requests is final.
+        // The queue is closed first, so that the list of unsent requests is final.
         self.queue.close();
         self.requests.close(reason, &self.queue.unsent());
     }
@@ -90,7 +91,7 @@ impl Client {
             dial.config.role(dial.role),
             Overflow::Reject,
         ));
-        // The limit of the other side is known now. A larger request fails when it is queued.
+        // The other side's frame size limit is known now. A larger request fails when it is queued.
         let agreed = task.connection().agreed();
         queue.set_body_bytes_max(agreed.send_bytes_max);
 
@@ -102,7 +103,7 @@ impl Client {
             queue: queue.clone(),
             requests: requests.clone(),
             next_id: AtomicU64::new(1),
-            // A semaphore panics if it has more permits.
+            // `Semaphore::new` panics above `MAX_PERMITS`.
             in_flight: Semaphore::new(dial.config.in_flight_max.min(Semaphore::MAX_PERMITS)),
             request_timeout: dial.config.request_timeout,
         };
@@ -127,8 +128,9 @@ impl Client {
     /// [`NetworkConfig::in_flight_max`](crate::NetworkConfig::in_flight_max) other requests are in
     /// flight, and while the send queue is full.
     ///
-    /// It ends after [`NetworkConfig::request_timeout`](crate::NetworkConfig::request_timeout) at
-    /// the latest. If the future is dropped, the request may still be carried out.
+    /// The call ends after
+    /// [`NetworkConfig::request_timeout`](crate::NetworkConfig::request_timeout) at the latest. If
+    /// the future is dropped, the request may still be carried out.
     ///
     /// # Errors
     /// See [`RequestError`].
@@ -147,27 +149,27 @@ impl Client {
             ..
         } = &*self.connection;
 
-        // Released when this future ends, also if it is dropped.
+        // The permit is released when this future completes or is dropped.
         let _permit = in_flight
             .acquire()
             .await
             .expect("the semaphore is never closed");
 
-        // No number is used twice, so a late answer cannot reach another request.
+        // No request id is used twice, so a late response cannot reach another request.
         let id = next_id.fetch_add(1, Ordering::Relaxed);
-        // Registered before it is sent, because the answer can come at once.
+        // The request is registered before it is sent, because the response can arrive at once.
         let answer = requests.open(id)?;
-        // Removes the entry whenever this future ends.
+        // Unregisters the request when this future completes or is dropped.
         let _open = OpenRequest { requests, id };
 
-        let queued = queue.push_when_ready(kind, id, body).await;
-        queued.map_err(|error| {
-            // If the connection has ended, its reason says more than this error.
-            match (error, requests.close_reason()) {
-                (SendError::Closed, Some(reason)) => RequestError::NotSent(NotSent::Closed(reason)),
-                (error, _) => RequestError::NotSent(error.into()),
-            }
-        })?;
+        if let Err(error) = queue.push_when_ready(kind, id, body).await {
+            // The connection's close reason is more informative than `SendError::Closed`.
+            let cause = match (error, requests.close_reason()) {
+                (SendError::Closed, Some(reason)) => NotSent::Closed(reason),
+                (error, _) => NotSent::Send(error),
+            };
+            return Err(RequestError::NotSent(cause));
+        }
 
         answer
             .await
@@ -189,7 +191,8 @@ impl Client {
         self.connection.remote
     }
 
-    /// Why the connection is closed. `None` while it is not. After that, every request fails.
+    /// Why the connection was closed, or `None` while it is open. After a close, every request
+    /// fails.
     pub fn close_reason(&self) -> Option<CloseReason> {
         self.connection.requests.close_reason()
     }
@@ -200,7 +203,7 @@ impl Client {
     }
 }
 
-/// The unanswered requests of a connection.
+/// The requests of a connection that wait for a response.
 #[derive(Debug, Default)]
 pub(crate) struct Requests {
     inner: Mutex<Inner>,
@@ -218,7 +221,7 @@ impl Requests {
         id: u64,
     ) -> Result<oneshot::Receiver<Result<Frame, RequestError>>, RequestError> {
         let mut inner = lock(&self.inner);
-        // Checked under the lock, so no request is added after the open ones have been failed.
+        // The close reason is checked under the lock, so no request is added after `fail_all`.
         if let Some(reason) = &inner.closed {
             return Err(RequestError::NotSent(NotSent::Closed(reason.clone())));
         }
@@ -232,13 +235,15 @@ impl Requests {
         lock(&self.inner).closed.clone()
     }
 
-    /// Passes each answer to its request.
+    /// Passes each response frame to the pending request with the same id.
     pub(crate) fn deliver(&self, frames: &mut Vec<Frame>) {
         let mut inner = lock(&self.inner);
         for frame in frames.drain(..) {
             match inner.open.remove(&frame.request_id) {
-                // If the request was dropped, so is its answer.
-                Some(answer) => drop(answer.send(Ok(frame))),
+                // If the caller has dropped the request, the response is discarded.
+                Some(answer) => {
+                    let _ = answer.send(Ok(frame));
+                }
                 None => trace!(
                     id = frame.request_id,
                     kind = frame.kind,
@@ -248,9 +253,10 @@ impl Requests {
         }
     }
 
-    /// Fails all requests. Those in `unsent` were not sent.
+    /// Fails all pending requests: with `NotSent` if the id is in `unsent`, otherwise with
+    /// `MaybeSent`.
     fn close(&self, reason: &CloseReason, unsent: &[u64]) {
-        // There can be thousands of requests, so each must be found quickly.
+        // A set keeps the lookups fast, because thousands of requests may be pending.
         let unsent: HashSet<u64> = unsent.iter().copied().collect();
 
         let mut inner = lock(&self.inner);
@@ -261,11 +267,12 @@ impl Requests {
             } else {
                 RequestError::MaybeSent(reason.clone())
             };
-            drop(answer.send(Err(error)));
+            let _ = answer.send(Err(error));
         }
     }
 }
 
+/// Removes a request from the pending requests when its future completes or is dropped.
 struct OpenRequest<'a> {
     requests: &'a Requests,
     id: u64,

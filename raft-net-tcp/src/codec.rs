@@ -16,22 +16,24 @@ use crate::error::CloseReason;
 use crate::frame::{Body, Frame, HEADER_BYTES, Header, KIND_MAX};
 use crate::handshake::{HELLO_BYTES_MAX, OtherProtocol, PREAMBLE};
 
-/// The read buffer of an idle connection.
+/// The size of an idle connection's read buffer.
 const READ_BYTES_MIN: usize = 4 * 1024;
 
-/// The read buffer of a busy connection, and the first buffer for a large body.
+/// The size of a busy connection's read buffer, and of the first buffer for a large body.
 const READ_BYTES_MAX: usize = 64 * 1024;
 
-/// Bodies from this size on get their own buffer. In the read buffer, they would keep its other
-/// frames in memory.
+/// The size from which a body gets its own buffer. In the shared read buffer, a large body would
+/// keep the other frames in memory.
 const LARGE_BODY_BYTES: usize = 16 * 1024;
 
+/// Splits received bytes into frames, and verifies their sizes and checksums.
 pub(crate) struct Decoder {
     buffer: BytesMut,
     /// The size of the read buffer. It grows while reads fill it, so that busy connections read
     /// many frames at once and 10,000 idle ones need little memory.
     read_bytes: usize,
     preamble_seen: bool,
+    /// The header of the frame whose body has not fully arrived.
     header: Option<Header>,
     /// The received part of a large body.
     large: Option<BytesMut>,
@@ -54,7 +56,7 @@ impl Decoder {
         self.body_bytes_max = max;
     }
 
-    /// The place for the next received bytes. It always has room.
+    /// Returns the buffer for the next received bytes. It always has free capacity.
     pub(crate) fn read_buffer(&mut self) -> Limit<&mut BytesMut> {
         if let (Some(header), Some(body)) = (&self.header, &mut self.large) {
             let missing = (header.body_bytes as usize).saturating_sub(body.len());
@@ -68,7 +70,7 @@ impl Decoder {
             return body.limit(capacity);
         }
 
-        // Without a minimum, a nearly full buffer would lead to many small reads.
+        // Grow a nearly full buffer, which would otherwise lead to many small reads.
         if self.buffer.capacity() - self.buffer.len() < self.read_bytes / 4 {
             self.buffer.reserve(self.read_bytes);
         }
@@ -76,9 +78,9 @@ impl Decoder {
         (&mut self.buffer).limit(capacity)
     }
 
-    /// Reports how many bytes were written to [`Decoder::read_buffer`].
+    /// Adapts the size of the read buffer, after `bytes` were read into [`Decoder::read_buffer`].
     pub(crate) fn filled(&mut self, bytes: usize) {
-        // A large body has its own buffer, so its reads say nothing about this one.
+        // A large body has its own buffer, so its reads do not affect the shared read buffer.
         if self.large.is_none() {
             if bytes >= self.read_bytes {
                 self.read_bytes = (self.read_bytes * 4).min(READ_BYTES_MAX);
@@ -88,14 +90,14 @@ impl Decoder {
         }
     }
 
-    /// The next complete frame.
+    /// Decodes the next frame. Returns `None` if it has not fully arrived.
     pub(crate) fn next_frame(&mut self) -> Result<Option<Frame>, CloseReason> {
         if !self.preamble_seen && !self.strip_preamble()? {
             return Ok(None);
         }
 
         let header = match self.header {
-            // From an earlier call, when the body was incomplete.
+            // An earlier call decoded this header, but the body was incomplete.
             Some(header) => header,
             None => match self.next_header()? {
                 Some(header) => header,
@@ -121,7 +123,7 @@ impl Decoder {
         }))
     }
 
-    /// The close reason if the stream ends here.
+    /// The close reason for an end of file now: a clean end, or a truncated frame.
     pub(crate) fn at_end(&self) -> CloseReason {
         let have = self.buffer.len() + self.large.as_ref().map_or(0, BytesMut::len);
         match self.header {
@@ -138,10 +140,14 @@ impl Decoder {
         }
     }
 
-    /// Checks the preamble. Fails at the first wrong byte, without waiting for more.
+    /// Checks and removes the preamble, and returns whether it was complete. Fails at the first
+    /// wrong byte, without waiting for more.
     fn strip_preamble(&mut self) -> Result<bool, CloseReason> {
         let seen = self.buffer.len().min(PREAMBLE.len());
-        let start = self.buffer.get(..seen).unwrap_or_default();
+        let start = self
+            .buffer
+            .get(..seen)
+            .expect("`seen` is within the buffer");
         if !PREAMBLE.starts_with(start) {
             return Err(CloseReason::WrongProtocol(OtherProtocol::guess(start)));
         }
@@ -161,7 +167,7 @@ impl Decoder {
         };
         let header = Header::decode(bytes).ok_or(CloseReason::HeaderChecksum)?;
 
-        // Before the handshake, the limit for the caller's frames is not known yet.
+        // Control frames have a fixed size limit, independent of the limit for the caller's frames.
         let max = if header.kind > KIND_MAX {
             HELLO_BYTES_MAX
         } else {
@@ -192,10 +198,10 @@ impl Decoder {
             return Some(self.buffer.split_to(body_bytes).freeze());
         }
 
-        // The rest is then read directly to its final place.
+        // A large body gets its own buffer, so that the rest is read directly into it.
         if body_bytes >= LARGE_BODY_BYTES {
             let arrived = self.buffer.split();
-            // The stated length is only a claim, so the memory grows with the received data.
+            // The length in the header is untrusted, so the buffer grows only as data arrives.
             let mut body =
                 BytesMut::with_capacity(body_bytes.min(arrived.len().max(READ_BYTES_MAX)));
             body.extend_from_slice(&arrived);
@@ -205,19 +211,20 @@ impl Decoder {
     }
 }
 
-/// Chunks up to this size are copied.
+/// The largest chunk that the encoder copies into its buffer. Larger ones are sent without a copy.
 const COPY_BYTES_MAX: usize = 4 * 1024;
 
-/// An idle connection keeps at most this much memory.
+/// The largest write buffer that an idle connection keeps.
 const IDLE_BYTES_MAX: usize = 16 * 1024;
 
+/// Encodes frames, and holds their bytes until they are written to the socket.
 #[derive(Default)]
 pub(crate) struct Encoder {
-    /// Sent before `buffer`.
+    /// Large chunks and the copied bytes that precede them. They are sent before `buffer`.
     chunks: VecDeque<Bytes>,
-    /// Copied bytes. New ones are appended.
+    /// The most recent frame headers and small chunks, copied into one buffer.
     buffer: BytesMut,
-    /// The most that `buffer` contained since it was last empty.
+    /// The peak length of `buffer` since it was last empty.
     filled: usize,
     waiting_bytes: usize,
 }
@@ -258,7 +265,7 @@ impl Encoder {
         self.waiting_bytes += HEADER_BYTES + body_bytes as usize;
     }
 
-    /// The number of bytes to write.
+    /// The number of encoded bytes that have not been written yet.
     pub(crate) fn waiting_bytes(&self) -> usize {
         self.waiting_bytes
     }
@@ -283,11 +290,11 @@ impl Encoder {
         filled
     }
 
-    /// Removes bytes that were written.
+    /// Discards the first `bytes` bytes, after they were written to the socket.
     pub(crate) fn advance(&mut self, mut bytes: usize) {
         assert!(
             bytes <= self.waiting_bytes,
-            "more was written than was there"
+            "more bytes were written than were waiting"
         );
 
         self.waiting_bytes -= bytes;
@@ -300,7 +307,7 @@ impl Encoder {
             self.chunks.pop_front();
         }
 
-        // Remembered before it shrinks, to decide how much memory to keep.
+        // Record the buffer's peak length, which decides how much memory `reuse_buffer` keeps.
         self.filled = self.filled.max(self.buffer.len());
         self.buffer.advance(bytes);
         if self.buffer.is_empty() {
@@ -312,14 +319,14 @@ impl Encoder {
     fn reuse_buffer(&mut self) {
         let filled = std::mem::take(&mut self.filled);
         self.buffer.clear();
-        // If parts are still in use elsewhere, this fails, and the next frame allocates.
+        // Reclaiming fails if slices of the buffer are still in use. Then the next frame allocates.
         let _ = self.buffer.try_reclaim(self.buffer.capacity() + 1);
         if self.buffer.capacity() > IDLE_BYTES_MAX.max(8 * filled) {
             self.buffer = BytesMut::new();
         }
     }
 
-    /// Removes and returns everything to write.
+    /// Removes and returns all unsent bytes, as chunks.
     pub(crate) fn take(&mut self) -> Vec<Bytes> {
         self.waiting_bytes = 0;
         let mut chunks: Vec<Bytes> = std::mem::take(&mut self.chunks).into();

@@ -11,18 +11,18 @@ pub struct RoleConfig {
     /// The largest accepted body in bytes. The other side learns it in the handshake. A larger one
     /// closes the connection before memory is allocated.
     pub frame_bytes_max: u32,
-    /// A connection is closed if nothing is received for this time. The other side learns it in the
-    /// handshake, and sends pings often enough.
+    /// The time without received bytes after which a connection is closed. The other side learns it
+    /// in the handshake, and sends pings often enough.
     ///
-    /// If it is too short, a paused process loses its connections, and so does a congested link,
-    /// where TCP retransmits lost packets. If it is too long, connections to failed machines stay
-    /// open.
+    /// If the timeout is too short, a paused process loses its connections, and so does a congested
+    /// link, where TCP retransmits lost packets. If it is too long, connections to failed machines
+    /// stay open.
     pub silence_timeout: Duration,
-    /// A ping is sent after this time without other frames, or earlier if the other side's
+    /// The idle time after which a ping is sent. The ping is sent earlier if the other side's
     /// `silence_timeout` requires it.
     pub ping_interval: Duration,
-    /// A connection is closed if the other side does not read for this time while frames are
-    /// waiting.
+    /// The time after which a connection is closed if frames wait to be sent and the other side
+    /// does not read.
     pub stall_timeout: Duration,
     /// The maximum number of accepted connections with this role. Each role has its own slots, so
     /// clients cannot displace nodes.
@@ -35,8 +35,8 @@ pub struct RoleConfig {
     /// The maximum number of bytes in the send queue of a connection. An empty queue accepts a
     /// larger frame.
     pub send_queue_bytes: usize,
-    /// Backpressure: reading from the socket stops while more than this number of received bytes
-    /// waits for the caller. One read may exceed the limit.
+    /// The number of received bytes that may wait for the caller before reading from the socket
+    /// stops (backpressure). One read may exceed the limit.
     pub receive_queue_bytes: usize,
 }
 
@@ -44,7 +44,7 @@ pub struct RoleConfig {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Backoff {
-    /// The pause after the first failure. It doubles with each further one. The actual pause is
+    /// The delay after the first failure. It doubles with each further failure. The actual delay is
     /// random, between half and all of this time.
     pub min: Duration,
     /// The longest delay. While an attempt gets no response, parallel attempts start at this
@@ -67,11 +67,13 @@ pub struct Backoff {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct NetworkConfig {
-    /// For [`Role::Peer`]. Default: frames of 8 MiB, silence of 2 s, 64 connections.
+    /// The limits and timeouts for [`Role::Peer`]. Default: frames of 8 MiB, silence of 2 s, 64
+    /// connections.
     pub peer: RoleConfig,
-    /// For [`Role::PeerBulk`]. Default: the same values as for `peer`.
+    /// The limits and timeouts for [`Role::PeerBulk`]. Default: the same values as for `peer`.
     pub bulk: RoleConfig,
-    /// For [`Role::Client`]. Default: frames of 2 MiB, silence of 10 s, 10,000 connections.
+    /// The limits and timeouts for [`Role::Client`]. Default: frames of 2 MiB, silence of 10 s,
+    /// 10,000 connections.
     pub client: RoleConfig,
     /// The timeout for the handshake, on both sides. A slow process that opens hundreds of
     /// connections at once needs seconds. Default: 10 s.
@@ -99,7 +101,7 @@ pub struct NetworkConfig {
 
 const MIB: usize = 1024 * 1024;
 
-/// The maximum of all timeouts. Without one, failed connections could stay open forever.
+/// The upper limit for every timeout. Without a limit, failed connections could stay open forever.
 const TIME_MAX: Duration = Duration::from_secs(24 * 60 * 60);
 
 impl Default for NetworkConfig {
@@ -155,7 +157,7 @@ impl NetworkConfig {
         }
     }
 
-    /// Checks all values.
+    /// Checks that all limits and timeouts are valid.
     ///
     /// # Errors
     /// The first invalid value.
@@ -169,7 +171,7 @@ impl NetworkConfig {
             ("connect_timeout", self.connect_timeout.is_zero()),
             ("pending_handshakes_max", self.pending_handshakes_max == 0),
             ("sockets_max", self.sockets_max == 0),
-            // Without a pause, attempts to reach a stopped node would take all processor time.
+            // Without a delay, attempts to reach a stopped node would take all CPU time.
             ("backoff.min", self.backoff.min.is_zero()),
             ("in_flight_max", self.in_flight_max == 0),
             ("request_timeout", self.request_timeout.is_zero()),
@@ -200,7 +202,7 @@ impl RoleConfig {
     fn validate(&self, role: Role) -> Result<(), NetworkConfigError> {
         let positive = [
             ("frame_bytes_max", self.frame_bytes_max == 0),
-            // The hello contains whole milliseconds, and 0 would be no time at all.
+            // The hello carries whole milliseconds, so a shorter timeout would be sent as 0.
             (
                 "silence_timeout",
                 self.silence_timeout < Duration::from_millis(1),
@@ -247,36 +249,36 @@ fn check_times(times: &[(&'static str, Duration)]) -> Result<(), NetworkConfigEr
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum NetworkConfigError {
-    /// A value is zero.
+    /// A setting that must be positive is zero.
     #[error("{field} must be more than zero")]
     Zero {
         /// The name of the field.
         field: &'static str,
     },
-    /// A time is too long.
+    /// A timeout or delay exceeds the upper limit.
     #[error("{field} must be at most {max:?}")]
     TooLong {
         /// The name of the field.
         field: &'static str,
-        /// The limit.
+        /// The longest allowed duration.
         max: Duration,
     },
     /// The pings of an idle connection would come too late.
     #[error("{role}: ping_interval {ping:?} must be at most half of silence_timeout {silence:?}")]
     PingTooRare {
-        /// The role.
+        /// The role whose configuration is invalid.
         role: Role,
         /// The role's ping interval.
         ping: Duration,
         /// The role's silence timeout.
         silence: Duration,
     },
-    /// The shortest pause is longer than the longest.
+    /// The minimum backoff is longer than the maximum.
     #[error("backoff.min {min:?} must be at most backoff.max {max:?}")]
     Backoff {
-        /// The shortest pause.
+        /// The configured minimum backoff.
         min: Duration,
-        /// The longest pause.
+        /// The configured maximum backoff.
         max: Duration,
     },
 }

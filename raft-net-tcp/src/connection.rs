@@ -17,19 +17,20 @@ use crate::frame::{Body, Frame, KIND_CLOSE, KIND_HELLO, KIND_MAX, KIND_PING};
 use crate::handshake::{HELLO_BYTES_MAX, Hello, Local, Role};
 use crate::refusal::Refusal;
 
-/// A client may send one ping in this time on average. Nodes may have shorter timeouts, and trust
-/// each other.
+/// The minimum average interval between the pings of a client. Nodes are exempt: they may have
+/// shorter timeouts, and trust each other.
 const PING_INTERVAL_MIN: Duration = Duration::from_millis(100);
 
-/// The pings of this time may arrive together, because this side may not read for long.
+/// The allowance for bursts: the pings of this much time may arrive together, because this side may
+/// not have read for a while.
 const PINGS_AHEAD_MAX: Duration = Duration::from_secs(60);
 
 /// What happened on a [`Connection`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Event {
-    /// The hello of the other side arrived.
+    /// The other side's handshake message arrived.
     ///
-    /// An acceptor must answer with [`Connection::admit`]. For a dialer, the connection is open
+    /// An acceptor must respond with [`Connection::admit`]. For a dialer, the connection is open
     /// now, and it may still [`refuse`](Connection::refuse).
     Hello(Hello),
     /// A frame arrived.
@@ -83,32 +84,34 @@ pub enum Event {
 pub struct Connection {
     config: Arc<NetworkConfig>,
     state: State,
-    /// Set by a successful handshake. It stays when the connection closes.
+    /// The result of a successful handshake. It is kept when the connection closes.
     agreed: Option<Agreed>,
     decoder: Decoder,
     encoder: Encoder,
     events: VecDeque<Event>,
-    /// When something was last received.
+    /// When bytes were last received. The silence timeout counts from here.
     heard: Duration,
-    /// When something was last sent. If nothing was waiting, when the first waiting byte was added.
+    /// When sending last made progress, or the last ping was queued. The stall timeout and the ping
+    /// interval count from here.
     progressed: Duration,
     /// Whether the caller reads from the socket.
     reading: bool,
-    /// When the next ping of the client would be due if it had sent them as slowly as it should.
+    /// When the other side's next ping would be due at the allowed rate. A flood of pings moves
+    /// this time far into the future.
     pings_until: Duration,
 }
 
 enum State {
-    /// Dialer: waits for the answer to its hello.
+    /// The dialer waits for the response to its hello.
     Greeting {
         ours: Hello,
         started: Duration,
     },
-    /// Acceptor: waits for the hello.
+    /// The acceptor waits for the dialer's hello.
     Listening {
         started: Duration,
     },
-    /// Acceptor: waits for [`Connection::admit`].
+    /// The acceptor has received the hello, and waits for the call of [`Connection::admit`].
     Deciding {
         hello: Hello,
         started: Duration,
@@ -117,7 +120,7 @@ enum State {
     Closed(CloseReason),
 }
 
-/// What both sides have agreed on in the handshake.
+/// The protocol version and the frame size limit that the handshake has negotiated.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Agreed {
     pub(crate) version: u16,
@@ -125,6 +128,7 @@ pub(crate) struct Agreed {
     pub(crate) send_bytes_max: u32,
 }
 
+/// The role and the timeouts of an open connection.
 #[derive(Clone, Debug)]
 struct Open {
     role: Role,
@@ -134,8 +138,8 @@ struct Open {
 }
 
 impl Connection {
-    /// Creates the side that connects. Its hello is ready to send. If another node than
-    /// `expected_node` answers, the connection ends with [`Refusal::WrongNode`].
+    /// Creates the dialer's side of a connection, with its hello ready to send. If a node other
+    /// than `expected_node` responds, the connection ends with [`Refusal::WrongNode`].
     pub fn dial(
         config: Arc<NetworkConfig>,
         role: Role,
@@ -150,12 +154,12 @@ impl Connection {
         };
         let mut connection = Connection::new(config, state, now);
 
-        // The dialer speaks first. The acceptor answers only when it has decided.
+        // The dialer sends its hello first. The acceptor responds only after `admit`.
         connection.send_hello(&ours);
         connection
     }
 
-    /// Creates the side that accepts.
+    /// Creates the acceptor's side of a connection, which waits for the dialer's hello.
     pub fn accept(config: Arc<NetworkConfig>, now: Duration) -> Connection {
         Connection::new(config, State::Listening { started: now }, now)
     }
@@ -178,7 +182,7 @@ impl Connection {
 
     // Properties.
 
-    /// Why the connection is closed. `None` while it is not.
+    /// Why the connection was closed, or `None` if it is not closed.
     pub fn close_reason(&self) -> Option<&CloseReason> {
         match &self.state {
             State::Closed(reason) => Some(reason),
@@ -203,7 +207,8 @@ impl Connection {
         self.agreed.map(|agreed| agreed.send_bytes_max)
     }
 
-    /// The result of the handshake, which must have succeeded. The connection may be closed since.
+    /// The result of the handshake, which must have succeeded. The connection may have closed
+    /// since.
     pub(crate) fn agreed(&self) -> Agreed {
         self.agreed.expect("the handshake has succeeded")
     }
@@ -223,13 +228,12 @@ impl Connection {
                 Some(started.saturating_add(self.config.handshake_timeout))
             }
             State::Open(open) => {
-                // While nothing is read, silence proves nothing.
+                // The silence timeout does not apply while this side is not reading.
                 let silence = self
                     .reading
                     .then(|| self.heard.saturating_add(open.silence_timeout));
 
-                // Waiting bytes must be taken within a time limit. Without any, the next ping is
-                // due.
+                // With unsent bytes, the stall timeout applies. Without any, the next ping is due.
                 let waits = if self.encoder.waiting_bytes() > 0 {
                     open.stall_timeout
                 } else {
@@ -262,7 +266,7 @@ impl Connection {
         }
     }
 
-    /// A buffer for received bytes, which always has room. This avoids the copy of
+    /// A buffer for received bytes, which always has free capacity. Using it avoids the copy of
     /// [`receive`](Connection::receive). Report the number of bytes with
     /// [`handle_read`](Connection::handle_read).
     pub fn read_buffer(&mut self) -> impl BufMut + '_ {
@@ -287,7 +291,7 @@ impl Connection {
         self.end(CloseReason::Io(kind));
     }
 
-    /// TLS has failed.
+    /// Reports a TLS error, which closes the connection.
     pub(crate) fn handle_tls_error(&mut self, why: String) {
         self.end(CloseReason::Tls(why));
     }
@@ -315,30 +319,31 @@ impl Connection {
             let after = open.silence_timeout;
             self.end(CloseReason::Silence { after });
         } else if self.encoder.waiting_bytes() > 0 {
-            // No ping now: it would only wait behind the other bytes.
+            // Send no ping, because it would only wait behind the unsent bytes.
             if now >= self.progressed.saturating_add(open.stall_timeout) {
                 let after = open.stall_timeout;
                 self.end(CloseReason::Stalled { after });
             }
         } else if now >= self.progressed.saturating_add(open.ping_interval) {
             self.encoder.push_frame(KIND_PING, 0, &Body::default());
-            // The other side has the full time to take the ping.
+            // Restart the stall timeout, so that the other side has all of it to read the ping.
             self.progressed = now;
         }
     }
 
-    /// Set this to `false` while the caller does not read because its consumer is slow. The silence
-    /// timeout is off during this time.
+    /// Reports whether the caller reads from the socket. Pass `false` while it applies backpressure
+    /// for a slow consumer: the silence timeout is then suspended.
     pub fn set_reading(&mut self, reading: bool, now: Duration) {
-        // Nothing could be heard during the pause, so it does not count as silence.
+        // Nothing could be received while reading was paused, so that time does not count as
+        // silence.
         if reading && !self.reading {
             self.heard = now;
         }
         self.reading = reading;
     }
 
-    /// Answers [`Event::Hello`] as the acceptor. Checks the version and the expected node, then
-    /// asks `policy`. Does nothing if there is no unanswered hello.
+    /// Responds to [`Event::Hello`] as the acceptor. Checks the version and the expected node, then
+    /// asks `policy`. Does nothing if no hello waits for a response.
     pub fn admit(
         &mut self,
         local: &Local,
@@ -383,7 +388,7 @@ impl Connection {
         if self.open().is_none() {
             return Err(SendError::Closed);
         }
-        // The other side would take the frame for one of this crate, such as a ping.
+        // The other side would mistake a reserved kind for a control frame, such as a ping.
         if kind > KIND_MAX {
             return Err(SendError::ReservedKind { kind });
         }
@@ -400,13 +405,13 @@ impl Connection {
 
     // Output.
 
-    /// The next event. Call this until it returns `None`.
+    /// Removes and returns the next event. Call this method until it returns `None`.
     pub fn next_event(&mut self) -> Option<Event> {
         self.events.pop_front()
     }
 
-    /// Removes and returns all bytes to send. After the connection is closed, the last of them is
-    /// the reason.
+    /// Removes and returns all bytes to send. After the connection is closed, they end with the
+    /// frame that carries the close reason.
     pub fn take_transmit(&mut self, now: Duration) -> Vec<Bytes> {
         if self.encoder.waiting_bytes() > 0 {
             self.progressed = now;
@@ -420,7 +425,7 @@ impl Connection {
         self.encoder.slices(slices)
     }
 
-    /// Removes bytes that were written from those to send.
+    /// Reports that the first `bytes` bytes were written to the socket, and discards them.
     pub fn handle_written(&mut self, bytes: usize, now: Duration) {
         self.encoder.advance(bytes);
         self.progressed = now;
@@ -436,7 +441,7 @@ impl Connection {
 
     fn become_open(&mut self, hello: &Hello, version: u16, now: Duration) {
         let limits = self.config.role(hello.role);
-        // The limit of the handshake no longer applies.
+        // The role's frame size limit replaces the small limit of the handshake.
         self.decoder.set_body_bytes_max(limits.frame_bytes_max);
 
         self.agreed = Some(Agreed {
@@ -446,8 +451,8 @@ impl Connection {
         self.state = State::Open(Open {
             role: hello.role,
             silence_timeout: limits.silence_timeout,
-            // Three pings within the silence timeout of the other side. The minimum keeps many
-            // clients from requesting a flood of them.
+            // Send three pings within the other side's silence timeout. The lower bound keeps
+            // clients with tiny timeouts from causing a flood of pings.
             ping_interval: limits
                 .ping_interval
                 .min(hello.silence_timeout / 3)
@@ -460,7 +465,7 @@ impl Connection {
     }
 
     fn decode(&mut self, now: Duration) {
-        // Until the caller has decided, the following bytes stay in the buffer.
+        // The bytes after the hello stay in the buffer until the caller has called `admit`.
         while !matches!(self.state, State::Deciding { .. } | State::Closed(_)) {
             match self.decoder.next_frame() {
                 Ok(Some(frame)) => self.on_frame(frame, now),
@@ -473,10 +478,10 @@ impl Connection {
     fn on_frame(&mut self, frame: Frame, now: Duration) {
         match (&self.state, frame.kind) {
             (State::Closed(_), _) => {}
-            // Valid at any time: the other side may refuse before it has sent a hello.
+            // CLOSE is valid in any state: the other side may refuse before it has sent a hello.
             (_, KIND_CLOSE) => self.end(CloseReason::Remote(Refusal::decode(frame.body))),
             (State::Open(_), ..=KIND_MAX) => self.events.push_back(Event::Frame(frame)),
-            // `handle_read` has already noted that the other side is alive.
+            // `handle_read` has already restarted the silence timeout. Only the rate is checked.
             (State::Open(open), KIND_PING) => {
                 self.pings_until = self.pings_until.max(now).saturating_add(PING_INTERVAL_MIN);
                 let is_flood = self.pings_until > now.saturating_add(PINGS_AHEAD_MAX);
@@ -514,13 +519,13 @@ impl Connection {
                 }
                 Err(refusal) => self.refuse(refusal),
             },
-            _ => unreachable!("a hello is only looked at in a handshake"),
+            _ => unreachable!("a hello is only handled during the handshake"),
         }
     }
 
-    /// Closes the connection. All ways to [`State::Closed`] lead here.
+    /// Closes the connection. This is the only transition to [`State::Closed`].
     fn end(&mut self, reason: CloseReason) {
-        // The first reason is the cause. Later ones only follow from it.
+        // Keep the first close reason. Later ones are only its consequences.
         if self.close_reason().is_some() {
             return;
         }
@@ -581,10 +586,11 @@ fn hello_of(limits: &RoleConfig, role: Role, local: &Local, expected_node: Optio
 
 /// Checks the other side's hello. Returns the newest version that both support.
 fn check_hello(theirs: &Hello, ours: &Hello, accepts: bool) -> Result<u16, Refusal> {
-    let version = theirs.versions.newest_common(ours.versions);
-    let version = version.ok_or(Refusal::Version {
-        ours: ours.versions,
-    })?;
+    let Some(version) = theirs.versions.newest_common(ours.versions) else {
+        return Err(Refusal::Version {
+            ours: ours.versions,
+        });
+    };
 
     let (dialer, acceptor) = if accepts {
         (theirs, ours)

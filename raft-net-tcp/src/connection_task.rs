@@ -25,29 +25,30 @@ use crate::receive_queue::ReceiveQueue;
 use crate::send_queue::{QueuedFrame, SendQueue};
 use crate::transport::Stream;
 
-/// While this number of bytes waits for the socket, further frames stay in the queue, where they
-/// can still be dropped.
+/// The limit on encoded bytes that wait for the socket. Beyond it, frames stay in the send queue,
+/// where they can still be dropped.
 const TRANSMIT_BYTES_MAX: usize = 256 * 1024;
 
 /// The maximum number of slices in a vectored write.
 const SLICES_MAX: usize = 64;
 
-/// After a close, the time for the other side to accept more bytes, and then to close its
-/// direction.
+/// The timeout for each step of a graceful close: each write, the shutdown, and the wait for the
+/// other side's end of file.
 const LINGER: Duration = Duration::from_secs(1);
 
-/// The total time after a close.
+/// The timeout for all steps of a graceful close together.
 const LINGER_MAX: Duration = Duration::from_secs(30);
 
 /// Where received frames go.
 pub(crate) enum Delivery {
     Queue(Arc<ReceiveQueue>),
-    /// Answers go directly to the requests, without another task.
+    /// Responses go directly to a client's pending requests, without another task.
     Requests(Arc<Requests>),
-    /// The connection is only for sending.
+    /// Received frames are discarded, because the connection is only for sending.
     Discard,
 }
 
+/// Drives a sans-I/O [`Connection`] with a socket and a timer.
 pub(crate) struct ConnectionTask {
     stream: Box<dyn Stream>,
     connection: Connection,
@@ -57,14 +58,14 @@ pub(crate) struct ConnectionTask {
     received: Vec<Frame>,
     /// The number of frames in the last batch, as an estimate for the next one.
     received_last: usize,
-    /// Whether the last round has delayed sending.
+    /// Whether the previous loop iteration postponed sending, to batch more frames.
     delayed_send: bool,
     /// Whether the stream may still buffer written bytes. TLS does.
     unflushed: bool,
 }
 
 impl ConnectionTask {
-    /// `start` is the zero of the connection's time.
+    /// Creates the task. All times that `connection` gets are measured from `time_origin`.
     pub(crate) fn new(
         stream: Box<dyn Stream>,
         connection: Connection,
@@ -74,7 +75,7 @@ impl ConnectionTask {
             stream,
             connection,
             start,
-            // Fires at once. `poll_timer` then sets the right time.
+            // The timer fires at once. `poll_timer` then sets the real deadline.
             timer: Box::pin(sleep_until(start)),
             drained: Vec::new(),
             received: Vec::new(),
@@ -108,7 +109,7 @@ impl ConnectionTask {
                     Some(Event::Hello(hello)) => return Poll::Ready(Ok(hello)),
                     Some(Event::Closed(reason)) => return Poll::Ready(Err(reason)),
                     Some(Event::Frame(_)) => {
-                        unreachable!("the machine delivers no frame before a hello")
+                        unreachable!("a connection delivers no frame before the hello")
                     }
                     None => ready!(self.poll_io(cx, true)),
                 }
@@ -117,7 +118,7 @@ impl ConnectionTask {
         .await
     }
 
-    /// Sends everything that waits, or fails.
+    /// Writes all unsent bytes to the socket. Returns early if the connection closes.
     pub(crate) async fn flush(&mut self) {
         poll_fn(|cx| {
             while self.connection.close_reason().is_none() {
@@ -138,7 +139,7 @@ impl ConnectionTask {
     /// Moves frames in both directions until the connection is closed. Call
     /// [`ConnectionTask::linger`] afterwards.
     pub(crate) async fn run(&mut self, queue: &SendQueue, delivery: &Delivery) -> CloseReason {
-        // Many clients must not slow the replication down.
+        // Peers yield less often than clients, so that many clients cannot slow replication.
         if matches!(self.connection.role(), Some(Role::Peer | Role::PeerBulk)) {
             self.stream.socket().take_long_turns();
         }
@@ -152,7 +153,7 @@ impl ConnectionTask {
         delivery: &Delivery,
     ) -> Poll<CloseReason> {
         loop {
-            // First, because frames may have arrived together with the hello.
+            // Deliver first, because frames may have arrived together with the hello.
             if let Some(reason) = self.deliver(delivery) {
                 return Poll::Ready(reason);
             }
@@ -168,16 +169,16 @@ impl ConnectionTask {
             };
             self.connection.set_reading(reading, self.start.elapsed());
 
-            // If it is closed, the next round returns the reason.
+            // If the connection is closed, the next iteration returns the reason.
             if self.connection.close_reason().is_none() {
                 ready!(self.poll_io(cx, reading));
             }
         }
     }
 
-    /// Whether to delay sending by one round. Other tasks that are ready to run may add frames,
-    /// which then share the write. Not between peers, which rarely have more to send at the same
-    /// moment.
+    /// Decides whether to postpone sending by one loop iteration. Other tasks that are ready to run
+    /// may add frames, which then share the write. A `Peer` never postpones, because it rarely has
+    /// more to send at the same moment.
     fn delays_send(&mut self, cx: &Context<'_>, queue: &SendQueue, delivery: &Delivery) -> bool {
         self.delayed_send = !self.delayed_send
             && matches!(delivery, Delivery::Queue(_))
@@ -203,7 +204,7 @@ impl ConnectionTask {
             }
         }
 
-        // After the last frames, because `close` accepts none.
+        // Close only after the last frames are encoded, because a closed connection accepts none.
         if closed {
             match queue.take_refusal() {
                 Some(refusal) => self.connection.refuse(refusal),
@@ -212,6 +213,7 @@ impl ConnectionTask {
         }
     }
 
+    /// Passes the received frames to `delivery`. Returns the close reason if the connection closed.
     fn deliver(&mut self, delivery: &Delivery) -> Option<CloseReason> {
         let mut over = None;
         while let Some(event) = self.connection.next_event() {
@@ -222,7 +224,7 @@ impl ConnectionTask {
                     }
                     self.received.push(frame);
                 }
-                // Returned at the end, because the frames before it are still delivered.
+                // The reason is returned after the preceding frames are delivered.
                 Event::Closed(reason) => over = Some(reason),
                 Event::Hello(_) => {}
             }
@@ -239,7 +241,7 @@ impl ConnectionTask {
         over
     }
 
-    /// Ready when bytes were moved or a deadline has passed.
+    /// Polls the socket and the timer. Ready when I/O made progress or a deadline has passed.
     fn poll_io(&mut self, cx: &mut Context<'_>, reading: bool) -> Poll<()> {
         // Always try both directions. If both sides only wrote, they would wait for each other.
         let wrote = self.poll_write(cx).is_ready();
@@ -249,7 +251,7 @@ impl ConnectionTask {
         if wrote || flushed || read {
             return Poll::Ready(());
         }
-        // Last, because received bytes count before the time that has passed.
+        // Poll the timer last, so that bytes that have already arrived prevent a timeout.
         self.poll_timer(cx)
     }
 
@@ -260,10 +262,10 @@ impl ConnectionTask {
 
         let mut slices = [IoSlice::new(&[]); SLICES_MAX];
         let count = self.connection.transmit_slices(&mut slices);
-        let slices = slices.get(..count).unwrap_or_default();
+        let slices = slices.get(..count).expect("at most all slices are filled");
 
         match ready!(Pin::new(&mut self.stream).poll_write_vectored(cx, slices)) {
-            // Otherwise, this task would try again forever.
+            // A write of zero bytes is an error, or this task would retry forever.
             Ok(0) => self.connection.handle_error(io::ErrorKind::WriteZero),
             Ok(bytes) => {
                 self.connection.handle_written(bytes, self.start.elapsed());
@@ -274,8 +276,8 @@ impl ConnectionTask {
         Poll::Ready(())
     }
 
-    /// TLS buffers what the socket did not accept, and sends it only when it is asked to. Ready
-    /// when the buffer has become empty.
+    /// Flushes the stream, because TLS buffers the bytes that the socket did not accept. Ready when
+    /// that buffer has become empty.
     fn poll_flush(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         if !self.unflushed {
             return Poll::Pending;
@@ -306,8 +308,8 @@ impl ConnectionTask {
         match read {
             Ok(0) => self.connection.handle_end(),
             Ok(bytes) => self.connection.handle_read(bytes, self.start.elapsed()),
-            // The process was killed, so TLS did not announce the end. Frames have a length, so
-            // nothing can be cut off unnoticed.
+            // The other process was killed, so it sent no TLS `close_notify`. Frames have a length,
+            // so truncation is still detected.
             Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => {
                 self.connection.handle_end();
             }
@@ -316,7 +318,7 @@ impl ConnectionTask {
         Poll::Ready(())
     }
 
-    /// Ready when a deadline has passed.
+    /// Polls the timer. Ready after the connection has handled an expired deadline.
     fn poll_timer(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         loop {
             let Some(deadline) = self.connection.deadline() else {
@@ -324,8 +326,8 @@ impl ConnectionTask {
             };
             let deadline = self.start + deadline;
 
-            // Most deadlines move back with each frame. Resetting the timer only when it fires is
-            // cheaper.
+            // Most deadlines become later with each frame. Resetting the timer only when it fires
+            // is cheaper.
             if self.timer.deadline() > deadline {
                 self.timer.as_mut().reset(deadline);
             }
@@ -340,8 +342,9 @@ impl ConnectionTask {
         }
     }
 
-    /// Waits until the other side has received the last frames. It continues to read, because
-    /// closing a socket with unread bytes resets the connection, and the last frames could be lost.
+    /// Closes gracefully: waits until the other side has received the last frames. The task keeps
+    /// reading meanwhile, because closing a socket with unread bytes resets the connection, and the
+    /// last frames could be lost.
     pub(crate) async fn linger(mut self) {
         let worthwhile = self
             .connection
@@ -355,16 +358,18 @@ impl ConnectionTask {
             debug!("the other side did not take the last bytes");
         }
     }
+
+    /// Writes the remaining bytes, closes the writing half, and reads until the end of file.
     async fn finish(&mut self) -> io::Result<()> {
         for mut run in self.connection.take_transmit(self.start.elapsed()) {
-            // The queue may be long, so only a lack of progress ends this.
+            // Much may be left to send, so each write has its own timeout.
             while !run.is_empty() {
                 let taken = timeout(LINGER, self.stream.write(&run)).await??;
                 run.advance(taken);
             }
         }
 
-        // The other side sees the end and closes its direction, which ends the loop below.
+        // The other side sees the end of file and closes its half, which ends the loop below.
         timeout(LINGER, self.stream.shutdown()).await??;
         let mut scratch = [0; 1024];
         timeout(LINGER, async {

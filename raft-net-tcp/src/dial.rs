@@ -1,4 +1,4 @@
-//! Connects to another process.
+//! [`Dial`]: opens an outgoing connection, secures it, and performs the dialer's handshake.
 
 use std::future::pending;
 use std::net::SocketAddr;
@@ -24,14 +24,15 @@ use crate::socket::Socket;
 use crate::transport::{Plain, Secured, Transport};
 use crate::tunnel::Tunnel;
 
-/// How long an address of a name has before the next one is tried as well. Three addresses all get
-/// their turn within the default connect timeout.
+/// The delay before the next IP address of a host name is tried in parallel. Three addresses are
+/// all tried within the default connect timeout.
 const HEAD_START: Duration = Duration::from_millis(100);
 
-/// The least time between two attempts to open a socket that run side by side.
+/// The minimum interval between the starts of parallel attempts to open a socket.
 const OPEN_INTERVAL_MIN: Duration = Duration::from_millis(200);
 
-/// How to connect: configuration, role, identity, and who may answer.
+/// Opens outgoing connections, with a configuration, a role, an identity, and a policy that says
+/// which remote nodes are accepted.
 #[derive(Clone)]
 pub struct Dial {
     pub(crate) config: Arc<NetworkConfig>,
@@ -40,7 +41,7 @@ pub struct Dial {
     pub(crate) expected_node: Option<u64>,
     pub(crate) policy: Arc<dyn Policy>,
     pub(crate) transport: Arc<dyn Transport>,
-    /// Where the handshakes run, if not in the runtime of the caller.
+    /// The runtime for handshakes. `None` means the caller's runtime.
     handshakes: Option<Handle>,
 }
 
@@ -70,7 +71,7 @@ impl Dial {
         self
     }
 
-    /// Asks this policy whether to accept the node that answers.
+    /// Sets the policy that decides whether to accept the remote node.
     #[must_use]
     pub fn policy(mut self, policy: impl Policy) -> Dial {
         self.policy = Arc::new(policy);
@@ -91,7 +92,7 @@ impl Dial {
         self
     }
 
-    /// Connects to `address`, in the form `host:port` unless the transport has another one.
+    /// Connects to `address`, in the form `host:port` unless the transport has another format.
     ///
     /// # Errors
     /// See [`ConnectError`].
@@ -113,7 +114,7 @@ impl Dial {
 
         let dial = self.clone();
         let to = address.to_owned();
-        // The task ends when this future is dropped.
+        // The `JoinSet` aborts the task when this future is dropped.
         let mut attempts = JoinSet::new();
         attempts.spawn_on(async move { dial.attempt_here(&to, limit).await }, runtime);
 
@@ -121,18 +122,20 @@ impl Dial {
             address: address.to_owned(),
             kind,
         };
-        // Without a result, the other runtime has ended, because this process ends.
+        // There is no result if the handshake runtime has stopped, because this process is exiting.
         let made = attempts.join_next().await.and_then(Result::ok);
         let mut opened = made.ok_or_else(|| broken(io::ErrorKind::Interrupted))??;
 
         // From here on, the connection belongs to the runtime of the caller.
-        let entered = opened.task.enter_runtime();
-        entered.map_err(|error| broken(error.kind()))?;
+        opened
+            .task
+            .enter_runtime()
+            .map_err(|error| broken(error.kind()))?;
         Ok(opened)
     }
 
     async fn attempt_here(&self, address: &str, after: Duration) -> Result<Opened, ConnectError> {
-        // A machine that does not answer and a process that does not have different causes.
+        // Tell an unreachable machine from a process that accepts the socket but does not respond.
         let mut answered = false;
         let made = timeout(after, async {
             let socket = self.open(address).await?;
@@ -155,9 +158,9 @@ impl Dial {
         }
     }
 
-    /// Opens a socket. The first attempt has all the time, in case the machine is far away. But TCP
-    /// repeats a lost request only after seconds, and a name may lead to another machine by then. So
-    /// further attempts run beside it.
+    /// Opens a socket, with parallel retries. The first attempt is never cancelled, in case the
+    /// machine is far away. But TCP retransmits a lost SYN only after seconds, and the host name
+    /// may resolve to another machine by then. So further attempts start at intervals.
     async fn open(&self, address: &str) -> Result<Socket, ConnectError> {
         let mut first = pin!(self.transport.open(address));
         if !self.transport.uses_tcp() {
@@ -172,7 +175,7 @@ impl Dial {
                 biased;
                 opened = &mut first => return opened,
                 Some(ended) = others.join_next() => {
-                    // A refusal counts too, because the caller then tries again sooner.
+                    // An error is returned too, because the caller then retries sooner.
                     if let Ok(Ok(opened)) = ended {
                         return opened;
                     }
@@ -218,7 +221,7 @@ impl Dial {
         let mut task = ConnectionTask::new(stream, connection, start);
 
         let reason = match task.hello().await {
-            // This side decides too, because the address may lead to another cluster.
+            // The dialer applies its policy too, because the address may lead to another cluster.
             Ok(hello) => match self.policy.admit(&hello) {
                 Ok(()) => {
                     return Ok(Opened {
@@ -243,7 +246,7 @@ impl Dial {
     }
 }
 
-/// Connects to `host:port`.
+/// Opens a TCP connection to `host:port`, and resolves the host name if necessary.
 pub(crate) async fn connect_tcp(address: &str) -> Result<TcpStream, ConnectError> {
     let tcp = |error: io::Error| ConnectError::Tcp {
         address: address.to_owned(),
@@ -262,13 +265,14 @@ pub(crate) async fn connect_tcp(address: &str) -> Result<TcpStream, ConnectError
         }
     };
 
-    // Everything that waits is sent with one write, so a delay would not save packets.
+    // Queued frames already share one write, so Nagle's algorithm would not save packets.
     stream.set_nodelay(true).map_err(tcp)?;
     Ok(stream)
 }
 
-/// Connects to the first address that answers. Some addresses of a name may not work, such as IPv6
-/// in many networks. So each attempt gets only a head start before the next one begins (RFC 8305).
+/// Connects to the first IP address that accepts. Some addresses of a name may not work, such as
+/// IPv6 in many networks. So each attempt gets only a head start before the next one begins (RFC
+/// 8305).
 async fn connect_any(addresses: Vec<SocketAddr>) -> io::Result<TcpStream> {
     let mut attempts = JoinSet::new();
     let mut failure = io::ErrorKind::NotFound.into();
@@ -286,9 +290,9 @@ async fn connect_any(addresses: Vec<SocketAddr>) -> io::Result<TcpStream> {
             Ok(Some(Ok(Ok(stream)))) => return Ok(stream),
             Ok(Some(Ok(Err(error)))) => failure = error,
             Ok(None) => return Err(failure),
-            // The attempt continues beside the next one.
+            // The slow attempt continues in parallel with the next one.
             Err(_) => {}
-            // This runtime is ending.
+            // The attempt was cancelled, because the runtime is shutting down.
             Ok(Some(Err(_))) => return Err(io::ErrorKind::Interrupted.into()),
         }
     }
@@ -312,7 +316,7 @@ mod tests {
     /// Connects to an address that drops all packets, and to one that works.
     #[tokio::test]
     async fn an_address_that_never_answers_does_not_stop_the_others() {
-        // When the queue of a socket is full, Linux ignores further connections.
+        // When the accept backlog of a socket is full, Linux ignores further connections.
         let full = socket(AddressFamily::INET, SocketType::STREAM, None).unwrap();
         bind(&full, &SocketAddr::from(([127, 0, 0, 1], 0))).unwrap();
         listen(&full, 0).unwrap();
@@ -321,8 +325,8 @@ mod tests {
         while let Ok(stream) = timeout(HEAD_START, TcpStream::connect(silent)).await {
             queued.push(stream.unwrap());
         }
-        let working = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let working = working.local_addr().unwrap();
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let working = listener.local_addr().unwrap();
         let stream = connect_any(vec![silent, working]).await.unwrap();
         assert_eq!(stream.peer_addr().unwrap(), working);
     }

@@ -1,6 +1,6 @@
-//! Refuses connections that use TLS where there is none, or none where there must be.
+//! Refuses a connection if only one of its two sides uses TLS.
 //!
-//! The reason is sent in the protocol that the other side speaks. The handshake has not begun then.
+//! This happens before the handshake, so the reason is sent in plaintext: as a frame, or as HTTP.
 
 use std::io;
 use std::time::Duration;
@@ -14,10 +14,10 @@ use crate::frame::KIND_CLOSE;
 use crate::refusal::Refusal;
 use crate::socket::Socket;
 
-/// How long the other side may take to read the reason.
+/// How long the other side may take to read the refusal and close the connection.
 const READ_MAX: Duration = Duration::from_secs(1);
 
-/// Sends the reason in a CLOSE frame.
+/// Refuses a connection with a CLOSE frame. Returns the refusal as an error for the caller.
 pub(crate) async fn refuse_frames(socket: Socket, why: Refusal) -> io::Error {
     let mut encoder = Encoder::default();
     encoder.push_preamble();
@@ -26,7 +26,7 @@ pub(crate) async fn refuse_frames(socket: Socket, why: Refusal) -> io::Error {
     refuse(socket, &message, why).await
 }
 
-/// Sends the reason as the answer to an HTTP request.
+/// Refuses a plaintext HTTP connection with status 400. Returns the refusal as an error.
 #[cfg(feature = "tls")]
 pub(crate) async fn refuse_http(socket: Socket, why: Refusal) -> io::Error {
     let text = "this node takes TLS only: use https\n";

@@ -1,4 +1,4 @@
-//! Errors, one enum for each operation.
+//! The error types for connecting, listening, sending and requests, and the reasons for a close.
 
 use std::io;
 use std::time::Duration;
@@ -33,7 +33,7 @@ pub enum CloseReason {
     Truncated {
         /// The received bytes of the frame, with its header.
         have: u64,
-        /// The size of the frame, as far as known.
+        /// The size of the frame, or only of its header if that is incomplete.
         need: u64,
     },
     /// The other side uses another protocol.
@@ -51,7 +51,7 @@ pub enum CloseReason {
     /// The handshake took too long.
     #[error("the other side did not finish the handshake within {after:?}")]
     HandshakeTimeout {
-        /// The time limit.
+        /// The timeout that expired.
         after: Duration,
     },
     /// The header of a frame is corrupt.
@@ -64,7 +64,7 @@ pub enum CloseReason {
     BodyChecksum {
         /// The kind of the frame.
         kind: u8,
-        /// The length of the body.
+        /// The length of the body, in bytes.
         body_bytes: u32,
     },
     /// A frame is larger than the limit. No memory was allocated for it.
@@ -72,21 +72,21 @@ pub enum CloseReason {
     FrameTooLarge {
         /// The kind of the frame.
         kind: u8,
-        /// The stated length.
+        /// The body length that the header states, in bytes.
         body_bytes: u32,
-        /// The limit.
+        /// The largest allowed body, in bytes.
         max: u32,
     },
     /// A frame has a reserved kind that is not allowed here.
     #[error("a frame of kind {kind:#04x} was not expected")]
     UnexpectedKind {
-        /// The kind.
+        /// The kind of the frame.
         kind: u8,
     },
     /// Nothing was received for too long. The other process or the network has probably failed.
     #[error("nothing was heard from the other side for {after:?}")]
     Silence {
-        /// The time limit.
+        /// The timeout that expired.
         after: Duration,
     },
     /// A client sent pings too often.
@@ -95,7 +95,7 @@ pub enum CloseReason {
     /// The other side did not read for too long.
     #[error("the other side did not read for {after:?} while frames were waiting")]
     Stalled {
-        /// The time limit.
+        /// The timeout that expired.
         after: Duration,
     },
     /// The connection could not be secured, or is not secure any more.
@@ -113,7 +113,8 @@ impl From<BadHello> for CloseReason {
 }
 
 impl CloseReason {
-    /// What to tell the other side. `None` if it already knows or cannot be reached.
+    /// The reason to send in the CLOSE frame. `None` if the other side already knows or cannot be
+    /// reached.
     pub(crate) fn close_message(&self) -> Option<Refusal> {
         Some(match self {
             CloseReason::Local => Refusal::Finished,
@@ -125,7 +126,7 @@ impl CloseReason {
             CloseReason::UnexpectedKind { kind } => Refusal::UnexpectedKind { kind: *kind },
             CloseReason::Silence { .. } => Refusal::Silence,
             CloseReason::Stalled { .. } => Refusal::Stalled,
-            // It knows the reason, cannot be reached, or would not understand.
+            // The other side knows the reason, cannot be reached, or would not understand.
             CloseReason::TooManyPings
             | CloseReason::Remote(_)
             | CloseReason::Ended
@@ -137,14 +138,14 @@ impl CloseReason {
         })
     }
 
-    /// The reason in the error of a [`Transport`](crate::Transport).
+    /// Extracts the close reason from the error of a [`Transport`](crate::Transport).
     pub(crate) fn of_transport(error: &io::Error) -> CloseReason {
         // An error of the operating system has no inner error.
         let Some(inner) = error.get_ref() else {
             return CloseReason::Io(error.kind());
         };
 
-        // The process there has probably ended.
+        // The remote process has probably exited.
         if error.kind() == io::ErrorKind::UnexpectedEof {
             return CloseReason::Ended;
         }
@@ -157,7 +158,7 @@ impl CloseReason {
     /// Whether the other side will probably receive the last frames.
     pub(crate) fn other_side_listens(&self) -> bool {
         self.close_message().is_some()
-            // It has not answered or read for long, so it will not read the reason either.
+            // A silent or stalled side will not read the close reason either.
             && !matches!(
                 self,
                 CloseReason::Silence { .. } | CloseReason::Stalled { .. }
@@ -173,7 +174,7 @@ pub enum ConnectError {
     /// unknown name.
     #[error("{address}: {}", self.reason())]
     Resolve {
-        /// The given address.
+        /// The address, as the caller gave it.
         address: String,
         /// The error of the resolver.
         kind: io::ErrorKind,
@@ -181,7 +182,7 @@ pub enum ConnectError {
     /// The TCP connection failed.
     #[error("{address}: {}", self.reason())]
     Tcp {
-        /// The given address.
+        /// The address, as the caller gave it.
         address: String,
         /// The error of the operating system.
         kind: io::ErrorKind,
@@ -189,7 +190,7 @@ pub enum ConnectError {
     /// The application could not open a [`Tunnel`](crate::Tunnel).
     #[error("{address}: {}", self.reason())]
     Tunnel {
-        /// The given address.
+        /// The address, as the caller gave it.
         address: String,
         /// The error of the application.
         why: String,
@@ -197,25 +198,25 @@ pub enum ConnectError {
     /// The TCP connection was not established in time.
     #[error("{address}: {}", self.reason())]
     Timeout {
-        /// The given address.
+        /// The address, as the caller gave it.
         address: String,
-        /// The time limit.
+        /// The timeout that expired.
         after: Duration,
     },
     /// The TCP connection was established, but the handshake did not finish in time.
     #[error("{address}: {}", self.reason())]
     Silent {
-        /// The given address.
+        /// The address, as the caller gave it.
         address: String,
-        /// The time limit.
+        /// The timeout that expired.
         after: Duration,
     },
     /// The handshake failed.
     #[error("{address}: {}", self.reason())]
     Handshake {
-        /// The given address.
+        /// The address, as the caller gave it.
         address: String,
-        /// The reason.
+        /// Why the connection closed during the handshake.
         reason: CloseReason,
     },
     /// The configuration is invalid.
@@ -230,7 +231,7 @@ impl From<NetworkConfigError> for ConnectError {
 }
 
 impl ConnectError {
-    /// The message without the address.
+    /// The error message without the address.
     #[must_use]
     pub fn reason(&self) -> String {
         match self {
@@ -259,10 +260,10 @@ impl ConnectError {
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum BindError {
-    /// The operating system refused the address.
+    /// The operating system could not bind the address.
     #[error("cannot listen on {address}: {source}")]
     Io {
-        /// The given address.
+        /// The address, as the caller gave it.
         address: String,
         /// The error of the operating system.
         r#source: io::Error,
@@ -278,22 +279,22 @@ impl From<NetworkConfigError> for BindError {
     }
 }
 
-/// Why a frame was not accepted. It will not be sent.
+/// Why a frame could not be queued. The frame will not be sent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum SendError {
     /// The body is larger than the other side accepts.
     #[error("a body of {body_bytes} bytes is larger than the limit of {max}")]
     TooLarge {
-        /// The length of the body.
+        /// The length of the body, in bytes.
         body_bytes: usize,
-        /// The limit.
+        /// The largest allowed body, in bytes.
         max: u32,
     },
     /// The kind is higher than [`KIND_MAX`](crate::KIND_MAX).
     #[error("kind {kind:#04x} is reserved; use {max:#04x} or less", max = crate::KIND_MAX)]
     ReservedKind {
-        /// The kind.
+        /// The kind of the frame.
         kind: u8,
     },
     /// The send queue is full.

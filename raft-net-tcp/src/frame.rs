@@ -7,14 +7,14 @@ use bytes::{Buf, BufMut, Bytes};
 /// The size of the header before each body.
 pub const HEADER_BYTES: usize = 24;
 
-/// The highest kind that a caller can use. Higher ones are reserved for this crate.
+/// The highest frame kind that a caller can use. Higher kinds are reserved for this crate.
 pub const KIND_MAX: u8 = 0xEF;
 
-/// The first frame in each direction.
+/// The frame kind of the hello, which is the first frame in each direction.
 pub(crate) const KIND_HELLO: u8 = 0xF0;
-/// The last frame. It contains a [`Refusal`](crate::Refusal).
+/// The frame kind of a connection's last frame, which contains a [`Refusal`](crate::Refusal).
 pub(crate) const KIND_CLOSE: u8 = 0xF1;
-/// Shows that the sender is alive.
+/// The frame kind of a keepalive ping, which shows that the sender is alive.
 pub(crate) const KIND_PING: u8 = 0xF2;
 
 /// A received frame.
@@ -27,7 +27,7 @@ pub struct Frame {
     pub kind: u8,
     /// The id of the request. The response carries the same id.
     pub request_id: u64,
-    /// The content.
+    /// The payload, which this crate does not interpret.
     pub body: Bytes,
 }
 
@@ -68,7 +68,7 @@ impl Default for Chunks {
 }
 
 impl Body {
-    /// The chunks in order.
+    /// The chunks of the body, in order.
     pub fn chunks(&self) -> &[Bytes] {
         match &self.0 {
             Chunks::One(chunk) => std::slice::from_ref(chunk),
@@ -81,7 +81,7 @@ impl Body {
         self.chunks().iter().map(Bytes::len).sum()
     }
 
-    /// Whether the length is 0.
+    /// Whether the body has no bytes.
     pub fn is_empty(&self) -> bool {
         self.chunks().iter().all(Bytes::is_empty)
     }
@@ -170,8 +170,8 @@ impl Header {
         out
     }
 
-    /// Returns `None` if the checksum is wrong or reserved bytes are set. A length is used only
-    /// after this check, so a damaged one has no effect.
+    /// Decodes a frame header. Returns `None` if the checksum is wrong or reserved bytes are set,
+    /// so a corrupt length is never used.
     pub(crate) fn decode(bytes: &[u8; HEADER_BYTES]) -> Option<Header> {
         let (checked, mut crc) = bytes.split_at(HEADER_BYTES - 4);
         if crc32c::crc32c(checked) != crc.get_u32_le() {

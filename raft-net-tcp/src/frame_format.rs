@@ -1,5 +1,5 @@
-//! Specifies what this crate sends and expects, in enough detail for another implementation. It
-//! does not specify the *bodies* of a node's frames, which belong to the caller's protocol: see
+//! Specifies the wire format of connections, in enough detail for another implementation. It does
+//! not specify the *bodies* of a node's frames, which belong to the caller's protocol: see
 //! `raft-kv/node/protocol/src/wire_format.rs`.
 //!
 //! All numbers are unsigned and little-endian. `CRC32C` is the Castagnoli polynomial, reflected,
@@ -103,8 +103,8 @@
 //! - The dialer chooses the role, and the acceptor repeats it. It determines limits and timeouts.
 //! - The connection uses the lower of the two newest versions. If one side does not support it, the
 //!   connection is rejected.
-//! - A dialer can name the node that it expects. If another node answers, both the acceptor and the
-//!   dialer reject the connection.
+//! - A dialer can name the node that it expects. If another node responds, both the acceptor and
+//!   the dialer reject the connection.
 //! - Neither side sends a larger body than the other side accepts.
 //! - Each side sends at least three frames within the silence limit of the other side, PING if
 //!   there is nothing else. It may limit them to ten within its own ping interval.
@@ -118,7 +118,7 @@
 //! | 0 | 2 | code |
 //! | 2 | | fields of that code; bytes after them are ignored |
 //!
-//! "We" is the side that sends it.
+//! In the table, "we" is the side that sends the CLOSE frame.
 //!
 //! | code | meaning | fields |
 //! |---|---|---|

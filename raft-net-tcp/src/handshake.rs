@@ -1,7 +1,7 @@
 //! The handshake: the first frame in each direction, with protocol versions, identity and role.
 //!
-//! No other frame is exchanged before both sides have accepted it. So a [`Policy`] that compares the
-//! cluster ids keeps a reused address from connecting two clusters.
+//! No other frame is exchanged before both sides have accepted the handshake. So a [`Policy`] that
+//! compares the cluster ids keeps a reused address from connecting two clusters.
 
 use std::fmt;
 use std::time::Duration;
@@ -10,7 +10,8 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 
 use crate::refusal::Refusal;
 
-/// The first bytes in each direction. The last one is the version of the framing.
+/// The magic bytes that begin each direction of a connection. The last byte is the version of the
+/// framing.
 pub const PREAMBLE: [u8; 8] = *b"rafttcp\x01";
 
 /// The maximum size of [`Local::application`] in bytes.
@@ -20,7 +21,7 @@ pub const APPLICATION_BYTES_MAX: usize = 4096;
 const HELLO_FIXED_BYTES: usize = 68;
 
 /// The maximum body of hello and close frames. Later versions may append up to 512 bytes, which
-/// this one ignores.
+/// this version ignores.
 pub(crate) const HELLO_BYTES_MAX: u32 = (HELLO_FIXED_BYTES + APPLICATION_BYTES_MAX + 512) as u32;
 
 const FLAG_EXPECTS_NODE: u8 = 1;
@@ -76,7 +77,7 @@ pub struct Versions {
 }
 
 impl Versions {
-    /// Supports one version.
+    /// A range that contains only `version`.
     pub fn only(version: u16) -> Versions {
         Versions {
             min: version,
@@ -101,10 +102,10 @@ impl fmt::Display for Versions {
     }
 }
 
-/// The cluster of a node that has none yet, and of a client that accepts any cluster.
+/// The cluster id of a node that has no cluster yet, and of a client that accepts any cluster.
 pub const UNKNOWN_CLUSTER: [u8; 16] = [0; 16];
 
-/// The id of a cluster, for messages.
+/// Formats a cluster id for error and log messages.
 pub(crate) fn cluster_text(cluster: [u8; 16]) -> String {
     if cluster == UNKNOWN_CLUSTER {
         return "unknown".to_owned();
@@ -134,7 +135,7 @@ impl ProcessIdentity {
         self.cluster != UNKNOWN_CLUSTER
     }
 
-    /// Whether the process belongs to this cluster, or one of the two clusters is unknown.
+    /// Whether the process belongs to `cluster`, or one of the two clusters is unknown.
     pub fn may_belong_to(&self, cluster: [u8; 16]) -> bool {
         self.cluster == cluster || !self.has_cluster() || cluster == UNKNOWN_CLUSTER
     }
@@ -156,20 +157,20 @@ impl fmt::Display for ProcessIdentity {
     }
 }
 
-/// What this process sends in the handshake.
+/// The protocol versions, identity and application data that this process sends in the handshake.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Local {
     /// The supported versions of the caller's protocol.
     pub versions: Versions,
     /// The identity of this process.
     pub identity: ProcessIdentity,
-    /// Other information, such as an advertised address. Truncated after [`APPLICATION_BYTES_MAX`]
-    /// bytes.
+    /// Opaque application data, such as an advertised address. Truncated after
+    /// [`APPLICATION_BYTES_MAX`] bytes.
     pub application: Bytes,
 }
 
 impl Local {
-    /// Creates a value without application data.
+    /// Creates this side's handshake information, without application data.
     pub fn new(versions: Versions, identity: ProcessIdentity) -> Local {
         Local {
             versions,
@@ -190,7 +191,7 @@ impl fmt::Debug for Local {
     }
 }
 
-/// What the other side has sent in the handshake.
+/// The handshake message of the other side: its role, protocol versions, identity and limits.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Hello {
     /// The purpose of the connection. The dialer chooses it.
@@ -203,7 +204,7 @@ pub struct Hello {
     pub expected_node: Option<u64>,
     /// The largest body that the other side accepts on this connection.
     pub frame_bytes_max: u32,
-    /// The other side closes the connection if it receives nothing for this time.
+    /// The time without received bytes after which the other side closes the connection.
     pub silence_timeout: Duration,
     /// The [`Local::application`] of the other side.
     pub application: Bytes,
@@ -253,9 +254,10 @@ impl Hello {
         out.freeze()
     }
 
-    /// Ignores bytes after the application data, because later versions may append fields.
+    /// Decodes a hello. Ignores bytes after the application data, because later versions may append
+    /// fields.
     pub(crate) fn decode(mut body: Bytes) -> Result<Hello, BadHello> {
-        // Checked first, because the functions below panic if bytes are missing.
+        // The length is checked first, because the getters below panic if bytes are missing.
         if body.len() < HELLO_FIXED_BYTES {
             return Err(BadHello::Short {
                 body_bytes: body.len(),
@@ -293,11 +295,11 @@ impl Hello {
         if application_bytes > body.len() || application_bytes > APPLICATION_BYTES_MAX {
             return Err(BadHello::Application { application_bytes });
         }
-        // Copied because the caller may keep it for long, and a slice would keep the whole receive
-        // buffer.
+        // The application data is copied, because the caller may keep it for long, and a slice
+        // would keep the whole receive buffer in memory.
         let application = Bytes::copy_from_slice(&body.split_to(application_bytes));
 
-        // Every number can be the id of a node, so only the flag says whether there is one.
+        // Every number can be the id of a node, so only the flag says whether a node is expected.
         let expected_node = (flags & FLAG_EXPECTS_NODE != 0).then_some(expected_node);
         Ok(Hello {
             role,
@@ -327,19 +329,20 @@ pub enum BadHello {
     /// The hello's role is unknown.
     #[error("its role {code} is not known")]
     Role {
-        /// The number of the role.
+        /// The role's code on the wire.
         code: u8,
     },
     /// The hello's application data is larger than allowed, or than the frame.
     #[error("its application part claims {application_bytes} bytes")]
     Application {
-        /// The stated length.
+        /// The length of the application data, as the hello states it.
         application_bytes: usize,
     },
 }
 
-/// Decides who may connect. It is called once for each connection, after the built-in checks
-/// (protocol, version, expected node). Any `Fn(&Hello) -> Result<(), Refusal>` is a policy.
+/// Decides which nodes and clients may connect. A policy is called once for each connection, after
+/// the built-in checks (protocol, version, expected node). Any `Fn(&Hello) -> Result<(), Refusal>`
+/// is a policy.
 ///
 /// This policy rejects other clusters:
 ///
@@ -362,8 +365,8 @@ pub trait Policy: Send + Sync + 'static {
     fn admit(&self, remote: &Hello) -> Result<(), Refusal>;
 
     /// Accepts or rejects an unauthenticated client: one that uses TLS without a client
-    /// certificate. Its application data may contain other credentials. This is called before
-    /// `admit`. By default, such clients are rejected.
+    /// certificate. Its application data may contain other credentials. This method is called
+    /// before `admit`. By default, such clients are rejected.
     fn admit_stranger(&self, remote: &Hello) -> Result<(), Refusal> {
         let _ = remote;
         let message = "log in with a certificate or a token".into();
@@ -409,7 +412,7 @@ impl Policy for AdmitAll {
     }
 }
 
-/// Which protocol the first bytes of a connection belong to, if not this one.
+/// The foreign protocol that the first bytes of a connection belong to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum OtherProtocol {
@@ -419,7 +422,7 @@ pub enum OtherProtocol {
     Tls,
     /// An SSH banner.
     Ssh,
-    /// This protocol with another framing version.
+    /// This crate's protocol, but with another framing version.
     OtherFraming {
         /// The framing version.
         version: u8,
@@ -429,7 +432,8 @@ pub enum OtherProtocol {
 }
 
 impl OtherProtocol {
-    /// `start` are the first bytes up to the first one that differs from [`PREAMBLE`].
+    /// Guesses the protocol from `start`, the first bytes of a connection, which differ from
+    /// [`PREAMBLE`].
     pub(crate) fn guess(start: &[u8]) -> OtherProtocol {
         const HTTP: [&[u8]; 8] = [
             // `PRI` begins a connection with HTTP/2, and `HTTP` is the start of a response.
@@ -447,7 +451,7 @@ impl OtherProtocol {
         if HTTP.iter().any(|verb| start.starts_with(verb)) {
             OtherProtocol::Http
         } else if start.starts_with(&[0x16, 0x03]) || start.starts_with(&[0x15, 0x03]) {
-            // The start of a handshake, or of an alert.
+            // These bytes begin a TLS handshake record or a TLS alert.
             OtherProtocol::Tls
         } else if start.starts_with(b"SSH-") {
             OtherProtocol::Ssh
@@ -479,7 +483,7 @@ impl fmt::Display for OtherProtocol {
 mod tests {
     use super::*;
 
-    /// etcd CVE-2021-28235: secrets in logs. The application part may hold a token.
+    /// etcd CVE-2021-28235: secrets in logs. The application data may hold a token.
     #[test]
     fn debug_output_has_no_application_data() {
         let local = Local {

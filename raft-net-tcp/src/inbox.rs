@@ -1,7 +1,8 @@
-//! Collects the frames of all connections of a listener, for a program with one loop.
+//! [`Inbox`]: collects the frames of all connections of a listener, for an application with a
+//! single event loop.
 //!
-//! The frames of one connection stay in order. If the inbox is full, the connections take turns,
-//! and the transport slows down their senders. No frame is dropped.
+//! The frames of one connection stay in order. If the inbox is full, the connections are served in
+//! FIFO order, and the transport slows down their senders. No frame is dropped.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -18,7 +19,7 @@ use crate::link::{Link, Sender};
 use crate::listener::Listener;
 use crate::transport::Security;
 
-/// The capacity of an inbox.
+/// The capacity of an inbox, in frames.
 const FRAMES_MAX: usize = 256;
 
 /// Receives the frames of all connections of a [`Listener`]. Dropping it closes the listener and
@@ -55,12 +56,12 @@ pub struct Inbox {
 /// A frame, and the connection on which it has arrived.
 #[derive(Debug)]
 pub struct Incoming {
-    /// The frame.
+    /// The received frame.
     pub frame: Frame,
     origin: Arc<Origin>,
 }
 
-/// What the frames of one connection share.
+/// The connection on which a frame arrived. All frames of that connection share it.
 #[derive(Debug)]
 struct Origin {
     hello: Hello,
@@ -79,12 +80,12 @@ impl Inbox {
         Inbox { frames, task }
     }
 
-    /// Waits for frames, and returns those that have arrived: at least 1 and at most 256. Dropping
-    /// the future loses none.
+    /// Waits for frames, and returns those that have arrived: at least 1 and at most 256. The call
+    /// is cancel safe: dropping the future loses no frame.
     pub async fn recv_many(&mut self) -> Vec<Incoming> {
         let mut frames = Vec::new();
         if self.frames.recv_many(&mut frames, FRAMES_MAX).await == 0 {
-            // The task ends only with its runtime, because this process ends.
+            // The accept loop ends only with its runtime, when this process exits.
             return std::future::pending().await;
         }
         frames

@@ -1,4 +1,4 @@
-//! An open connection, as the caller uses it.
+//! [`Link`]: an open connection, with a [`Sender`] and a [`Receiver`] for its frames.
 
 use std::collections::VecDeque;
 use std::future::poll_fn;
@@ -20,7 +20,7 @@ use crate::refusal::Refusal;
 use crate::send_queue::{Overflow, SendQueue};
 use crate::transport::Security;
 
-/// An open connection.
+/// An open connection: the result of its handshake, and its sending and receiving halves.
 #[derive(Debug)]
 #[non_exhaustive]
 #[must_use = "the connection closes as soon as the link is dropped"]
@@ -33,9 +33,9 @@ pub struct Link {
     pub remote: SocketAddr,
     /// Whether the connection uses TLS, and the certificate of the other side.
     pub security: Security,
-    /// Sends frames.
+    /// The sending half of the connection.
     pub sender: Sender,
-    /// Receives frames. The connection closes when this is dropped.
+    /// The receiving half of the connection. Dropping it closes the connection.
     pub receiver: Receiver,
 }
 
@@ -63,8 +63,8 @@ impl Sender {
         self.queue.push(kind, request_id, body.into())
     }
 
-    /// Queues a frame, and waits while the queue is full. Dropping the future before that queues
-    /// nothing.
+    /// Queues a frame, and waits while the queue is full. If the future is dropped while it waits,
+    /// nothing is queued.
     ///
     /// # Errors
     /// See [`SendError`], except [`SendError::Full`].
@@ -94,8 +94,8 @@ impl Sender {
         self.queue.is_closed()
     }
 
-    /// After the connection is closed, the request ids of the frames that were not sent, oldest
-    /// first. All others may have been sent.
+    /// The request ids of the frames that were never sent, oldest first. The list is final once the
+    /// connection is closed. All other frames may have been sent.
     pub fn unsent(&self) -> Vec<u64> {
         self.queue.unsent()
     }
@@ -108,18 +108,18 @@ impl Sender {
 pub struct Receiver {
     receive_queue: Arc<ReceiveQueue>,
     queue: Arc<SendQueue>,
-    /// Frames for the next calls of [`Receiver::recv`].
+    /// Received frames that are buffered for the next calls of [`Receiver::recv`].
     batch: VecDeque<Frame>,
 }
 
 impl Receiver {
-    /// Waits for frames, and returns all that have arrived, in order. Dropping the future loses
-    /// none.
+    /// Waits for frames, and returns all that have arrived, in order. The call is cancel safe:
+    /// dropping the future loses no frame.
     ///
     /// # Errors
     /// The close reason, after the last frame and on each later call.
     pub async fn recv_many(&mut self) -> Result<Vec<Frame>, CloseReason> {
-        // The rest of an earlier batch, of which `recv` has returned only a part.
+        // First return the frames that `recv` has left over from an earlier batch.
         if !self.batch.is_empty() {
             return Ok(std::mem::take(&mut self.batch).into());
         }
@@ -143,7 +143,8 @@ impl Receiver {
         }
     }
 
-    /// Why the connection is closed. `None` while it is not. There may still be frames to receive.
+    /// Why the connection was closed, or `None` while it is open. After a close, there may still be
+    /// frames to receive.
     pub fn close_reason(&self) -> Option<CloseReason> {
         self.receive_queue.close_reason()
     }
@@ -172,16 +173,17 @@ pub(crate) struct Opened {
     pub(crate) security: Security,
 }
 
-/// Closes a link when its task ends, also if its runtime drops the task.
+/// Closes both queues of a link when its task ends, also if its runtime drops the task.
 struct EndOfTask {
     queue: Arc<SendQueue>,
     receive_queue: Arc<ReceiveQueue>,
 }
 
 impl EndOfTask {
-    /// Only the first reason counts.
+    /// Closes both queues. If they are already closed, the first reason is kept.
     fn close(&self, reason: CloseReason) {
-        // Closed before the reason is visible, so that the list of unsent frames is final then.
+        // The send queue is closed first, so that the list of unsent frames is final once the
+        // reason is visible.
         self.queue.close();
         self.receive_queue.close(reason);
     }
@@ -193,8 +195,8 @@ impl Drop for EndOfTask {
     }
 }
 
-/// Starts the task of a connection. It ends at once when `replaced` is ready. That is dropped after
-/// the socket is closed.
+/// Spawns the task of a connection, and returns its [`Link`]. The task ends at once when the future
+/// `replaced` completes. That future is dropped only after the socket is closed.
 pub(crate) fn spawn(
     opened: Opened,
     limits: &RoleConfig,
@@ -207,11 +209,11 @@ pub(crate) fn spawn(
         security,
     } = opened;
 
-    // Rejects frames when it is full, because the caller can wait or give up.
+    // A full send queue rejects frames, because the caller can wait or give up.
     let queue = Arc::new(SendQueue::new(limits, Overflow::Reject));
     let receive_queue = Arc::new(ReceiveQueue::new(limits.receive_queue_bytes));
 
-    // The limit of the other side is known now. A larger frame fails when it is queued.
+    // The other side's frame size limit is known now. A larger frame fails when it is queued.
     let agreed = task.connection().agreed();
     queue.set_body_bytes_max(agreed.send_bytes_max);
 

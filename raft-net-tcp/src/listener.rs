@@ -1,8 +1,8 @@
-//! Accepts connections, with quotas.
+//! [`Listener`]: accepts incoming connections, performs their handshakes, and enforces quotas.
 //!
 //! Connections that never finish their handshake cannot keep nodes out: a new one displaces the one
-//! that has been silent the longest. A flood of handshakes from one address delays no other one.
-//! After the handshake, each role has its own slots.
+//! that has been silent the longest. A flood of handshakes from one address delays no other
+//! address. After the handshake, each role has its own slots.
 //!
 //! The handshakes run in the runtime that creates the listener, and the connections afterwards in
 //! the one that accepts them. With two runtimes, handshakes delay no connection.
@@ -38,18 +38,18 @@ use crate::transport::{Plain, Secured, Security, Transport, node_name};
 use crate::tunnel::Tunnel;
 use crate::turns::Turns;
 
-/// Connections after the handshake that wait for [`Listener::accept`].
+/// The maximum number of established connections that wait for [`Listener::accept`].
 const BACKLOG: usize = 128;
 
-/// If too many handshakes are pending, one is aborted whose other side has been silent for longer.
-/// An honest one answers within a round trip, also from the other end of the world.
+/// The silence after which a handshake may be aborted if too many are pending. An honest dialer
+/// responds within a round trip, even from the other end of the world.
 const SILENCE_MAX: Duration = Duration::from_millis(500);
 
-/// The pause after an error, usually because the process has too many open files.
+/// The delay after `accept` fails, usually because the process has too many open files.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 
-/// This number of refusals within [`LOG_WINDOW`] is logged at level info, and further ones at
-/// debug.
+/// The number of refused connections per [`LOG_WINDOW`] that are logged at level info. Further ones
+/// are logged at level debug.
 const LOGGED_MAX: u32 = 20;
 const LOG_WINDOW: Duration = Duration::from_secs(10);
 
@@ -64,28 +64,28 @@ pub struct Listener {
     task: JoinHandle<()>,
 }
 
-/// Totals of a listener.
+/// The handshake counters of a listener.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct ListenerStats {
-    /// Successful handshakes.
+    /// The number of successful handshakes.
     pub accepted: u64,
-    /// Failed handshakes.
+    /// The number of refused connections and failed handshakes.
     pub refused: u64,
-    /// Handshakes that were aborted because too many were pending.
+    /// The number of handshakes that were aborted because too many were pending.
     pub displaced: u64,
 }
 
-/// A connection after its handshake.
+/// A connection that has completed its handshake, with its slot in the quota.
 type Accepted = (Opened, Slot);
 
-/// A handshake that has not ended.
+/// A handshake in progress, which the listener can abort if the other side stays silent.
 struct Pending {
     task: AbortHandle,
     progress: Arc<Progress>,
 }
 
-/// What the tasks of a listener share.
+/// The state that a listener shares with its accept loop and its handshake tasks.
 struct Acceptor {
     config: Arc<NetworkConfig>,
     transport: Arc<dyn Transport>,
@@ -113,14 +113,14 @@ struct LogWindow {
 }
 
 impl Acceptor {
-    /// Removes a handshake that has ended.
+    /// Removes a handshake that has ended, and wakes the accept loop if it waits for a slot.
     fn ended(&self, id: u64) {
         lock(&self.pending).remove(&id);
         self.slot_freed.notify_one();
     }
 
-    /// Waits until a further handshake may begin. Aborts one whose other side is silent, if too
-    /// many are pending.
+    /// Waits until a further handshake may begin. If too many are pending, aborts the handshake
+    /// that has been silent for longest, once it reaches [`HANDSHAKE_SILENCE_MAX`].
     async fn free_a_slot(&self) {
         while lock(&self.pending).len() >= self.config.pending_handshakes_max {
             // First let the handshakes read what has arrived. Otherwise, time that they have waited
@@ -129,10 +129,11 @@ impl Acceptor {
 
             let silence = {
                 let mut pending = lock(&self.pending);
-                let silent = pending
+                let longest_silence = pending
                     .iter()
-                    .map(|(&id, one)| (one.progress.silence(), id));
-                let Some((silence, id)) = silent.max() else {
+                    .map(|(&id, handshake)| (handshake.progress.silence(), id))
+                    .max();
+                let Some((silence, id)) = longest_silence else {
                     return;
                 };
 
@@ -155,11 +156,13 @@ impl Acceptor {
         }
     }
 
-    /// Counts and logs a refusal. Limits the rate, so that repeated attempts do not fill the disk.
+    /// Counts and logs a refused connection. Logging is rate-limited, so that repeated attempts do
+    /// not fill the disk.
     fn refused(&self, remote: SocketAddr, reason: &CloseReason) {
         self.refused.fetch_add(1, Ordering::Relaxed);
 
-        // Clients of gRPC try several nodes at once, and port scanners leave too.
+        // An early close is normal: gRPC clients try several nodes at once, and port scanners also
+        // disconnect.
         if *reason == CloseReason::Ended {
             return debug!(%remote, "the other side has left before the end of the handshake");
         }
@@ -263,7 +266,7 @@ impl Listener {
             source,
         })?;
 
-        // A semaphore panics if it gets more permits than this.
+        // `Semaphore::new` panics above `MAX_PERMITS`.
         let sockets_max = config.sockets_max.min(Semaphore::MAX_PERMITS);
         let acceptor = Arc::new(Acceptor {
             sockets: Arc::new(Semaphore::new(sockets_max)),
@@ -292,8 +295,8 @@ impl Listener {
         })
     }
 
-    /// Waits for the next connection after its handshake. It belongs to the runtime of the caller.
-    /// Dropping the future loses none.
+    /// Waits for the next connection that has completed its handshake, and moves it to the caller's
+    /// runtime. The call is cancel safe: dropping the future loses no connection.
     pub async fn accept(&mut self) -> Link {
         poll_fn(|context| self.poll_accept(context)).await
     }
@@ -301,7 +304,7 @@ impl Listener {
     fn poll_accept(&mut self, context: &mut Context<'_>) -> Poll<Link> {
         loop {
             let Some((mut opened, slot)) = ready!(self.links.poll_recv(context)) else {
-                // The task ends only with its runtime, because this process ends.
+                // The accept loop ends only with its runtime, when this process exits.
                 return Poll::Pending;
             };
 
@@ -316,7 +319,7 @@ impl Listener {
         }
     }
 
-    /// Like dropping the listener, and waits until its address is free.
+    /// Closes the listener, as dropping does, and waits until its address is free.
     pub async fn close(mut self) {
         self.task.abort();
         let _ = (&mut self.task).await;
@@ -327,7 +330,7 @@ impl Listener {
         self.local_addr
     }
 
-    /// Totals since the listener was created.
+    /// The handshake counters since the listener was created.
     pub fn stats(&self) -> ListenerStats {
         ListenerStats {
             accepted: self.acceptor.accepted.load(Ordering::Relaxed),
@@ -392,8 +395,8 @@ impl Source {
     }
 }
 
-/// The source is the last parameter, so that it is closed before the others are dropped. Their
-/// receivers then know that the port is free.
+/// Accepts connections, and spawns a handshake task for each. `source` is the last parameter, so
+/// that it is dropped before the channels: when they close, the port is already free.
 async fn accept_all(acceptor: Arc<Acceptor>, links: mpsc::Sender<Accepted>, mut source: Source) {
     for id in 0.. {
         let (socket, remote) = source.next().await;
@@ -403,13 +406,13 @@ async fn accept_all(acceptor: Arc<Acceptor>, links: mpsc::Sender<Accepted>, mut 
             continue;
         };
 
-        // Meanwhile, the kernel keeps further connections.
+        // During this wait, further connections stay in the kernel's accept backlog.
         acceptor.free_a_slot().await;
         let progress = Arc::new(Progress::new());
         let socket = socket.accepted(progress.clone(), slot);
 
         let mut pending = lock(&acceptor.pending);
-        // Still under the lock. Otherwise the task could remove itself from the list before it is
+        // Spawn the task under the lock. Otherwise it could remove itself from the map before it is
         // added.
         let task = tokio::spawn(handshake(
             id,
@@ -418,17 +421,18 @@ async fn accept_all(acceptor: Arc<Acceptor>, links: mpsc::Sender<Accepted>, mut 
             remote,
             acceptor.clone(),
             links.clone(),
-        ));
-        let task = task.abort_handle();
+        ))
+        .abort_handle();
         pending.insert(id, Pending { task, progress });
     }
 }
 
-/// Waits for a connection. Errors never end a listener, because the next connection may succeed.
+/// Accepts the next TCP connection. Errors never end a listener, because the next connection may
+/// succeed.
 async fn next_connection(socket: &TcpListener) -> (TcpStream, SocketAddr) {
     loop {
         match socket.accept().await {
-            // Small frames must leave at once. Their senders batch them already.
+            // Disable Nagle's algorithm: small frames are urgent, and senders already batch them.
             Ok((stream, remote)) => match stream.set_nodelay(true) {
                 Ok(()) => return (stream, remote),
                 Err(error) => debug!(%remote, %error, "the connection closed at once"),
@@ -437,7 +441,7 @@ async fn next_connection(socket: &TcpListener) -> (TcpStream, SocketAddr) {
             Err(error) if error.kind() == io::ErrorKind::ConnectionAborted => {}
             Err(error) => {
                 warn!(%error, "cannot accept connections; trying again (check the limit on open files)");
-                // The error would most likely return at once, in a loop that takes all processor
+                // An immediate retry would most likely fail again, in a loop that takes all CPU
                 // time.
                 sleep(ACCEPT_PAUSE).await;
             }
@@ -445,6 +449,7 @@ async fn next_connection(socket: &TcpListener) -> (TcpStream, SocketAddr) {
     }
 }
 
+/// Secures an accepted socket. Then passes it to the HTTP server, or exchanges hellos on it.
 async fn handshake(
     id: u64,
     mut socket: Socket,
@@ -454,14 +459,14 @@ async fn handshake(
     links: mpsc::Sender<Accepted>,
 ) {
     let limit = acceptor.config.handshake_timeout;
-    // The time for TLS and the hello together begins with the first byte. If there is none, or an
-    // error, the transport reports it.
+    // The timeout for TLS and the hello together starts at the first byte. If no byte arrives, or
+    // the socket fails, the transport reports it below.
     let _ = timeout(limit, socket.first_byte()).await;
 
     let start = Instant::now();
-    let secures = acceptor.transport.accept(socket);
-    let secures = acceptor.turns.share(remote.ip(), &progress, secures);
-    let secured = match timeout(limit, secures).await {
+    let securing = acceptor.transport.accept(socket);
+    let scheduled = acceptor.turns.share(remote.ip(), &progress, securing);
+    let secured = match timeout(limit, scheduled).await {
         Ok(Ok(secured)) => Ok(secured),
         Ok(Err(error)) => Err(CloseReason::of_transport(&error)),
         Err(_) => Err(CloseReason::HandshakeTimeout { after: limit }),
@@ -481,7 +486,7 @@ async fn handshake(
     acceptor.ended(id);
 }
 
-/// Completes the handshake on a connection that is secure.
+/// Exchanges hellos on a secured connection, and queues it for [`Listener::accept`] if admitted.
 async fn greet(
     id: u64,
     secured: Secured,
@@ -503,10 +508,10 @@ async fn greet(
 
     match outcome {
         Ok((hello, slot)) => {
-            // The other side does not have to wait until the connection is accepted.
+            // Send our hello now, so that the dialer need not wait for `Listener::accept`.
             task.flush().await;
 
-            // Not pending any more, so it cannot be displaced.
+            // The handshake is no longer pending, so a new connection cannot displace it.
             acceptor.ended(id);
             acceptor.accepted.fetch_add(1, Ordering::Relaxed);
 
@@ -521,15 +526,15 @@ async fn greet(
         }
         Err(reason) => {
             acceptor.refused(remote, &reason);
-            // Still pending while the other side reads the reason, so that many refused connections
-            // stay within the limit.
+            // The handshake stays pending while the other side reads the reason, so that many
+            // refused connections stay within the limit.
             task.linger().await;
         }
     }
 }
 
-/// Whether a node has a certificate for the id in its hello, and a client any certificate. This
-/// side sends nothing about itself before.
+/// Checks that a node has a certificate for the id in its hello, and that a client has any
+/// certificate or is admitted by the policy. This side reveals nothing about itself before.
 fn check_certificate(
     hello: &Hello,
     security: &Security,
@@ -559,6 +564,7 @@ fn check_certificate(
     Err(Refusal::WrongCertificate { message })
 }
 
+/// Checks the certificate, asks the policy, takes a slot, and queues our hello or the refusal.
 fn decide(
     task: &mut ConnectionTask,
     acceptor: &Acceptor,
@@ -575,7 +581,8 @@ fn decide(
     let policy = &*acceptor.policy;
     let mut slot = None;
     let admit = |hello: &Hello| {
-        // First, because a node that is refused must not end the connection of another process.
+        // Ask the policy before taking a slot, so that a refused node cannot replace the connection
+        // of another process.
         policy.admit(hello)?;
         slot = Some(acceptor.slots.take(hello, policy, &acceptor.config)?);
         Ok(())

@@ -1,8 +1,8 @@
-//! Looks up host names, and tolerates name servers that are slow or down.
+//! A DNS cache: resolves host names, and tolerates name servers that are slow or down.
 //!
-//! Each attempt to connect starts a lookup, because the addresses of a name can change. But it
-//! waits only briefly if the name was resolved before, and then uses the last good answer. A lookup
-//! continues after its attempt has ended, so that a later attempt gets the answer.
+//! Each attempt to connect starts a lookup, because the addresses of a name can change. But the
+//! attempt waits only briefly if the name was resolved before, and then uses the cached addresses.
+//! A lookup continues after its attempt has ended, so that a later attempt gets the result.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -15,21 +15,21 @@ use tokio::time::timeout;
 
 use crate::sync::lock;
 
-/// How long an attempt waits for a new answer if it could use the last good one.
+/// How long a connection attempt waits for a DNS lookup before it uses the cached addresses.
 const WAIT_MAX: Duration = Duration::from_millis(100);
 
-/// The most names whose answers are kept.
+/// The number of cached host names at which those without a running lookup are evicted.
 const NAMES_MAX: usize = 1024;
 
-/// The names that this process has looked up.
+/// The process-wide cache of resolved host names.
 pub(crate) static NAMES: Names = Names::new();
 
-/// Host names with their ports, and what is known about each.
+/// Maps `host:port` to its last resolved addresses.
 pub(crate) struct Names(Mutex<BTreeMap<String, Arc<watch::Sender<Name>>>>);
 
 #[derive(Debug)]
 struct Name {
-    /// The last good answer, or the last error if there never was one.
+    /// The result of the last successful lookup, or the last error if none has succeeded.
     addresses: Result<Vec<SocketAddr>, io::ErrorKind>,
     is_looked_up: bool,
 }
@@ -46,11 +46,11 @@ impl Names {
         self.resolve_with(name, look_up).await
     }
 
-    /// Sets the last good answer for a name that has never been resolved.
+    /// Caches an address for a host name, unless the cache already has addresses for it.
     pub(crate) fn seed(&self, name: &str, resolved: SocketAddr) {
-        self.entry(name).send_modify(|name| {
-            if name.addresses.is_err() {
-                name.addresses = Ok(vec![resolved]);
+        self.entry(name).send_modify(|entry| {
+            if entry.addresses.is_err() {
+                entry.addresses = Ok(vec![resolved]);
             }
         });
     }
@@ -60,25 +60,27 @@ impl Names {
         name: &str,
         look_up: impl FnOnce() -> io::Result<Vec<SocketAddr>> + Send + 'static,
     ) -> Result<Vec<SocketAddr>, io::ErrorKind> {
-        let name = self.entry(name);
-        begin_lookup(&name, look_up);
+        let entry = self.entry(name);
+        begin_lookup(&entry, look_up);
 
-        let mut changes = name.subscribe();
+        let mut changes = entry.subscribe();
         let was_resolved = changes.borrow().addresses.is_ok();
-        let finished = async { drop(changes.wait_for(|name| !name.is_looked_up).await) };
+        let finished = async {
+            let _ = changes.wait_for(|entry| !entry.is_looked_up).await;
+        };
         if was_resolved {
             let _ = timeout(WAIT_MAX, finished).await;
         } else {
             finished.await;
         }
 
-        name.borrow().addresses.clone()
+        entry.borrow().addresses.clone()
     }
 
     fn entry(&self, name: &str) -> Arc<watch::Sender<Name>> {
         let mut names = lock(&self.0);
         if names.len() >= NAMES_MAX && !names.contains_key(name) {
-            names.retain(|_, name| name.borrow().is_looked_up);
+            names.retain(|_, entry| entry.borrow().is_looked_up);
         }
 
         let unknown = || {
@@ -91,7 +93,8 @@ impl Names {
     }
 }
 
-/// Starts a lookup, unless one is in progress. So a silent name server costs one thread for a name.
+/// Starts a DNS lookup in a thread, unless one is running. So a silent name server costs only one
+/// thread per host name.
 fn begin_lookup(
     name: &Arc<watch::Sender<Name>>,
     look_up: impl FnOnce() -> io::Result<Vec<SocketAddr>> + Send + 'static,
@@ -100,7 +103,7 @@ fn begin_lookup(
         return;
     }
 
-    // Not a blocking task of tokio, because a runtime waits for those when it ends.
+    // Use a plain thread, because a tokio runtime waits for blocking tasks when it shuts down.
     let shared = name.clone();
     let thread = std::thread::Builder::new().name("name-lookup".to_owned());
     if let Err(error) = thread.spawn(move || finish_lookup(&shared, look_up())) {
@@ -134,7 +137,7 @@ mod tests {
         vec![SocketAddr::from(([10, 0, 0, host], 1))]
     }
 
-    /// A lookup that ends when the test sends its answer.
+    /// A lookup that ends when the test sends its result.
     fn slow_lookup() -> (
         mpsc::Sender<Vec<SocketAddr>>,
         impl FnOnce() -> io::Result<Vec<SocketAddr>>,

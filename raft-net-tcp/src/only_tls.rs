@@ -1,4 +1,4 @@
-//! Refuses connections without TLS, as soon as that is needed.
+//! [`OnlyTls`]: a transport that refuses plaintext connections while TLS is required.
 
 use std::fmt;
 use std::io;
@@ -17,8 +17,8 @@ use crate::transport::{Secured, Security, Transport};
 /// Wraps a transport, and requires TLS while a condition holds. During that time, it neither opens
 /// nor accepts plaintext connections, and closes those that are open.
 ///
-/// HTTP is still accepted, so that its server can answer health checks. That server must reject all
-/// other requests.
+/// HTTP is still accepted, so that the HTTP server can serve health checks. That server must reject
+/// all other requests.
 pub struct OnlyTls {
     transport: Arc<dyn Transport>,
     needs_tls: watch::Receiver<bool>,
@@ -57,16 +57,17 @@ impl Transport for OnlyTls {
     }
 
     async fn accept(&self, mut socket: Socket) -> io::Result<Secured> {
-        const FRAMES: u8 = PREAMBLE[0];
+        const PREAMBLE_FIRST_BYTE: u8 = PREAMBLE[0];
         let first = socket.first_byte().await?;
-        if first == Some(FRAMES) && self.needs_tls() {
+        if first == Some(PREAMBLE_FIRST_BYTE) && self.needs_tls() {
             return Err(refuse_frames(socket, Refusal::TlsOnly).await);
         }
         self.transport.accept(socket).await
     }
 
     async fn connect(&self, socket: Socket, node: Option<u64>) -> io::Result<Secured> {
-        // Without TLS, nothing has been sent yet.
+        // A plaintext transport has sent nothing after this call, so it is safe to check
+        // afterwards.
         let secured = self.transport.connect(socket, node).await?;
         if secured.security.tls || !self.needs_tls() {
             return Ok(secured);
@@ -81,7 +82,7 @@ impl Transport for OnlyTls {
 
         let mut needs_tls = self.needs_tls.clone();
         let is_gone = needs_tls.wait_for(|needs_tls| *needs_tls).await.is_err();
-        // The condition can never hold any more.
+        // The sender was dropped, so TLS can never become required.
         if is_gone {
             std::future::pending::<()>().await;
         }

@@ -1,7 +1,7 @@
-//! Keeps a connection to one node open, and reconnects.
+//! [`Peer`]: keeps a connection to one node open, and reconnects with backoff.
 //!
-//! Each connection has its own task and queue, so a peer that does not answer delays no other, and
-//! bulk data delays no heartbeat. No error ends the attempts to connect.
+//! Each connection has its own task and queue, so an unresponsive peer delays no other, and bulk
+//! data delays no heartbeat. No error ends the attempts to connect.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -24,8 +24,8 @@ use crate::refusal::Refusal;
 use crate::send_queue::{Overflow, SendQueue};
 use crate::transport::Security;
 
-/// The connection for bulk data may fail this often in a row before the main one has noticed that
-/// the node is gone. That one then reports it.
+/// The number of consecutive failures of the bulk connection that are tolerated quietly, because
+/// the main connection reports a node that is gone. Beyond it, bulk frames use the main connection.
 const BULK_FAILURES_MAX: u64 = 3;
 
 /// Sends frames to one node, and reconnects when the connection breaks. Responses come over a
@@ -52,7 +52,7 @@ pub struct Peer {
 #[derive(Clone, Debug, Default)]
 #[non_exhaustive]
 pub struct PeerStatus {
-    /// The node, while connected.
+    /// The connected node, or `None` while there is no connection.
     pub connected: Option<Arc<PeerInfo>>,
     /// The node that was connected last. It stays when the connection ends.
     pub last_connected: Option<Arc<PeerInfo>>,
@@ -60,17 +60,17 @@ pub struct PeerStatus {
     pub last_error: Option<PeerError>,
     /// The number of failures since the last success.
     pub failures: u64,
-    /// The number of connections so far.
+    /// The number of connections that have been established so far.
     pub connections: u64,
 }
 
-/// A connected node.
+/// The address, handshake result and certificate of a connected node.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct PeerInfo {
-    /// The address that was used, as given.
+    /// The address that was dialed, as the caller gave it.
     pub address: String,
-    /// The hello of the node.
+    /// The handshake message of the node.
     pub hello: Hello,
     /// The newest version of the caller's protocol that both sides support.
     pub version: u16,
@@ -92,13 +92,13 @@ pub enum PeerError {
     Closed {
         /// The address of the node.
         remote: SocketAddr,
-        /// The reason.
+        /// Why the connection was closed.
         reason: CloseReason,
     },
 }
 
 impl Peer {
-    /// Starts to connect to `address`, in the form `host:port`. `seed` makes the random pauses
+    /// Starts to connect to `address`, in the form `host:port`. `seed` makes the random delays
     /// between attempts reproducible.
     ///
     /// `overflow` is for [`try_send`](Peer::try_send). Raft needs its newest messages most, so use
@@ -115,14 +115,14 @@ impl Peer {
         overflow: Overflow,
         seed: u64,
     ) -> Result<Peer, NetworkConfigError> {
-        // The task could only repeat this error forever.
+        // Validate now, because the background task could only fail on every attempt.
         dial.config.validate()?;
 
         let (address, dialled) = watch::channel(address.into());
         let mut bulk_dial = dial.clone();
         bulk_dial.role = Role::PeerBulk;
         let main = Task::new(dial, overflow, dialled.clone(), seed);
-        // The receiver needs the first bulk frames first, so a full queue keeps those.
+        // The receiver needs bulk frames in order, so a full queue rejects new ones.
         let mut bulk = Task::new(bulk_dial, Overflow::Reject, dialled, seed);
 
         let (wants_bulk, mut is_wanted) = watch::channel(false);
@@ -177,7 +177,8 @@ impl Peer {
         body: impl Into<Body>,
     ) -> Result<(), SendError> {
         self.open_bulk();
-        // Otherwise, a leader would keep its followers with heartbeats, but commit nothing.
+        // Fall back to the main connection. Otherwise, a leader would keep its followers with
+        // heartbeats, but commit nothing.
         if self.bulk_status.borrow().failures > BULK_FAILURES_MAX {
             return self.try_send(kind, request_id, body);
         }
@@ -195,7 +196,7 @@ impl Peer {
     /// Changes the node's address. A connection to the previous address ends.
     pub fn set_address(&self, address: impl Into<String>) {
         let address = address.into();
-        // Without a change there is no notification, because that would restart an attempt.
+        // Notify only if the address changed, because a notification restarts the connection.
         self.address.send_if_modified(|current| {
             let changed = *current != address;
             *current = address;
@@ -203,13 +204,14 @@ impl Peer {
         });
     }
 
-    /// Supplies an earlier answer for the node's host name, such as [`PeerInfo::remote`] from before
-    /// a restart. This process uses it until a lookup of that name succeeds.
+    /// Seeds the DNS cache with an earlier address of the node's host name, such as
+    /// [`PeerInfo::remote`] from before a restart. This process uses it until a lookup of that name
+    /// succeeds.
     pub fn seed_name_cache(&self, resolved: SocketAddr) {
         NAMES.seed(&self.address.borrow(), resolved);
     }
 
-    /// The current status, with notifications of changes.
+    /// Subscribes to the status of the main connection.
     pub fn status(&self) -> watch::Receiver<PeerStatus> {
         self.status.clone()
     }
@@ -249,24 +251,25 @@ impl Drop for Peer {
 
 type Connected = (ConnectionTask, PeerInfo);
 
-/// Keeps one connection open.
+/// The background task that keeps one connection of a [`Peer`] open: the main or the bulk one.
 struct Task {
     dial: Dial,
     queue: Arc<SendQueue>,
     address: watch::Receiver<String>,
     statuses: watch::Sender<PeerStatus>,
     pause: Pause,
-    /// The time limit of the next attempt.
+    /// The timeout of the next connection attempt.
     connect_timeout: Duration,
     log: PeerLog,
-    /// For bulk data: the status of the main connection, which reports outages.
+    /// The status of the main connection, which reports outages. Only the bulk task has it.
     main: Option<watch::Receiver<PeerStatus>>,
 }
 
 impl Task {
     fn new(dial: Dial, overflow: Overflow, address: watch::Receiver<String>, seed: u64) -> Task {
         Task {
-            // It outlives each connection, so frames can be sent before the first one exists.
+            // The queue outlives each connection, so frames can be queued before the first one
+            // exists.
             queue: Arc::new(SendQueue::new(dial.config.role(dial.role), overflow)),
             address,
             statuses: watch::Sender::default(),
@@ -300,8 +303,8 @@ impl Task {
                     let remote = info.remote;
                     let end = self.connected(&mut task, info).await;
                     let reason = self.close(task, end).await;
-                    // After a short connection, the pauses continue to grow. Otherwise a node that
-                    // accepts and then refuses would be tried without end.
+                    // After a short connection, the backoff keeps growing. Otherwise a node that
+                    // accepts and then refuses would be redialed at the highest rate.
                     if since.elapsed() >= self.dial.config.backoff.max {
                         self.pause.reset();
                     }
@@ -317,14 +320,14 @@ impl Task {
         }
     }
 
-    /// Where to connect next. The connection for bulk data first waits for the main connection.
-    /// Returns `None` if the `Peer` was dropped.
+    /// Returns the address for the next attempt. The connection for bulk data first waits for the
+    /// main connection. Returns `None` if the `Peer` was dropped.
     async fn next_address(&mut self) -> Option<String> {
         if let Some(main) = &mut self.main {
             while main.borrow_and_update().connected.is_none() {
                 main.changed().await.ok()?;
                 if main.borrow().connected.is_none() {
-                    // Another attempt has failed, so these frames are outdated too.
+                    // The main connection has failed again, so queued bulk frames are outdated too.
                     self.queue.clear();
                 }
             }
@@ -351,7 +354,7 @@ impl Task {
             debug!(%remote, %role, %who, version, "peer connected, but the previous connections were unstable");
         }
 
-        // The process that answers now may have another limit than the last one.
+        // The process at the other end may have another frame size limit than the previous one.
         let agreed = task.connection().agreed();
         self.queue.set_body_bytes_max(agreed.send_bytes_max);
         self.statuses.send_modify(|status| {
@@ -361,7 +364,7 @@ impl Task {
             status.connections += 1;
         });
 
-        // Created outside of the loop, because each round would otherwise start them again.
+        // The futures are created outside of the loop, because each iteration would restart them.
         let mut run = std::pin::pin!(task.run(&self.queue, &Delivery::Discard));
         let mut stable = std::pin::pin!(sleep(STABLE_AFTER));
         let mut is_stable = false;
@@ -377,8 +380,7 @@ impl Task {
                 },
                 // The connection may no longer be secure, for example because a CA was removed.
                 () = &mut outdated => break End::Outdated,
-                // The condition is necessary, because a future must not be polled after its
-                // end.
+                // The guard prevents polling the timer again after it has completed.
                 () = &mut stable, if !is_stable => {
                     is_stable = true;
                     if self.log.stable() && self.main.is_none() {
@@ -393,7 +395,7 @@ impl Task {
         let reason = match end {
             End::Closed(reason) => reason,
             End::Moved | End::Outdated => {
-                // Tells the other side that this was on purpose.
+                // The CLOSE frame tells the other side that the disconnect is deliberate.
                 task.connection().close();
                 CloseReason::Local
             }
@@ -401,13 +403,15 @@ impl Task {
             End::PeerDropped => task.run(&self.queue, &Delivery::Discard).await,
         };
 
-        // In its own task, so that the next attempt does not wait for the end of this connection.
+        // Linger in a separate task, so that the next attempt does not wait for the close.
         tokio::spawn(task.linger());
         reason
     }
 
+    /// Handles a failed attempt or a lost connection: clears the queue, logs, and updates the
+    /// status.
     fn failed(&mut self, address: &str, error: PeerError) {
-        // The frames are outdated. The caller's protocol sends newer ones.
+        // The queued frames are outdated. The caller's protocol sends newer ones.
         self.queue.clear();
 
         let role = self.dial.role;
@@ -422,7 +426,7 @@ impl Task {
             let refusal = refusal(&error);
             let never_connected = self.statuses.borrow().connections == 0;
             match self.log.failed(Instant::now(), refusal) {
-                // Nodes of a new cluster start at different times. If this one stays away, a
+                // Nodes of a new cluster start at different times. If the peer stays unreachable, a
                 // warning follows after a minute.
                 Some(0) if never_connected && refusal.is_none() => {
                     info!(address, %role, expected, %error, "peer not connected yet");
@@ -446,10 +450,10 @@ impl Task {
     /// Waits before the next attempt. Returns an error if the `Peer` was dropped.
     async fn wait(&mut self) -> Result<(), watch::error::RecvError> {
         tokio::select! {
-            // The result is an error if the `Peer` was dropped during the pause.
+            // The result is an error if the `Peer` was dropped during the delay.
             () = sleep(self.pause.next()) => self.address.has_changed().map(drop),
             changed = self.address.changed() => {
-                // The pause was for the old address.
+                // The backoff applied to the old address.
                 self.pause.reset();
                 self.log.moved();
                 changed
@@ -458,8 +462,8 @@ impl Task {
     }
 }
 
-/// Connects within `limit`. That doubles if it was too short, because a distant node cannot be told
-/// from a dead one.
+/// Connects within `limit`, and adapts `limit` for the next attempt. It doubles after a timeout,
+/// because a distant node cannot be told from a dead one.
 async fn attempt(
     dial: &Dial,
     address: &str,
@@ -521,18 +525,18 @@ fn is_local(error: &PeerError) -> bool {
 
 /// Why a connection is no longer used.
 enum End {
-    /// It was closed.
+    /// Either side has closed the connection, or it broke.
     Closed(CloseReason),
     /// The node has a new address.
     Moved,
-    /// It may no longer be secure.
+    /// The connection may no longer be secure, for example because a CA was removed.
     Outdated,
     /// The [`Peer`] was dropped.
     PeerDropped,
 }
 
-/// Computes the pauses between attempts. They double, and are random, so that nodes do not all
-/// connect at the same moments.
+/// Computes the delays between connection attempts: exponential backoff with jitter, so that nodes
+/// do not all connect at the same moments.
 struct Pause {
     backoff: Backoff,
     next: Duration,

@@ -15,12 +15,12 @@ use tokio::time::Instant;
 
 use crate::refusal::Refusal;
 
-/// The interval between messages about a lasting outage.
+/// The interval between log messages about a lasting outage.
 const LOG_INTERVAL: Duration = Duration::from_secs(60);
-/// After an early break, a connection must last this long to end the outage.
+/// How long a connection to a flapping peer must last to end the outage.
 pub(crate) const STABLE_AFTER: Duration = Duration::from_secs(1);
 
-/// What was logged about one peer.
+/// Rate-limits the log messages about the connection to one peer.
 #[derive(Debug, Default)]
 pub(crate) struct PeerLog {
     logged: Logged,
@@ -28,10 +28,11 @@ pub(crate) struct PeerLog {
     up: Option<Instant>,
     /// Whether a connection broke early, and none was stable since.
     flapping: bool,
-    /// The number of failures since the last message.
+    /// The number of failures since the last log message.
     unlogged: u64,
 }
 
+/// The state of the connection, according to the last log message.
 #[derive(Debug, Default)]
 enum Logged {
     #[default]
@@ -39,16 +40,16 @@ enum Logged {
     Connected,
     Lost {
         at: Instant,
-        /// The kinds of refusals that were logged since then.
+        /// The kinds of refusals that were logged since `at`.
         refusals: Vec<Discriminant<Refusal>>,
     },
 }
 
 impl PeerLog {
-    /// A connection was opened. Returns whether to log it now.
+    /// Records that a connection was opened. Returns whether to log it now.
     pub(crate) fn connected(&mut self, now: Instant) -> bool {
         self.up = Some(now);
-        // An unstable connection does not end an outage, so it is no news.
+        // An unstable connection does not end an outage, so it is not logged.
         if !self.flapping {
             self.logged = Logged::Connected;
             self.unlogged = 0;
@@ -56,7 +57,7 @@ impl PeerLog {
         !self.flapping
     }
 
-    /// The connection has lasted for [`STABLE_AFTER`]. Returns whether to log it now.
+    /// Records that the connection has lasted for [`STABLE_AFTER`]. Returns whether to log it now.
     pub(crate) fn stable(&mut self) -> bool {
         self.flapping = false;
         self.unlogged = 0;
@@ -64,11 +65,12 @@ impl PeerLog {
         !matches!(before, Logged::Connected)
     }
 
-    /// An attempt failed, or a connection ended. `refusal` is the reason of the other side, if it
-    /// gave one. To log it, returns the number of failures since the last message.
+    /// Records a failed attempt or a lost connection. `refusal` is the other side's reason, if it
+    /// gave one. If the failure should be logged, returns the number of failures suppressed since
+    /// the last message.
     pub(crate) fn failed(&mut self, now: Instant, refusal: Option<&Refusal>) -> Option<u64> {
         if let Some(up) = self.up.take() {
-            // A break right after the start belongs to the same outage.
+            // A connection that breaks right after it was opened belongs to the same outage.
             self.flapping = now.duration_since(up) < STABLE_AFTER;
         }
 
@@ -84,7 +86,7 @@ impl PeerLog {
                     }
                 }
             }
-            // The first failure of this outage, or the first one after a silent minute.
+            // The first failure of this outage, or the first after a minute without a message.
             _ => {
                 let refusals = refusal.into_iter().collect();
                 self.logged = Logged::Lost { at: now, refusals };
@@ -94,7 +96,7 @@ impl PeerLog {
         Some(std::mem::take(&mut self.unlogged))
     }
 
-    /// The peer has a new address, so earlier failures do not count.
+    /// Forgets earlier failures, after an address change or a deliberate disconnect.
     pub(crate) fn moved(&mut self) {
         *self = PeerLog::default();
     }
@@ -163,7 +165,7 @@ mod tests {
         assert_eq!(log.failed(now, None), Some(0));
         assert_eq!(log.failed(now, None), None);
         assert_eq!(log.failed(now, Some(&stale)), Some(1));
-        // Each kind once a minute, also if they alternate.
+        // Each kind of refusal is logged once a minute, also if the kinds alternate.
         let hello = Refusal::BadHello;
         assert_eq!(log.failed(now, Some(&hello)), Some(0));
         assert_eq!(log.failed(now, Some(&stale)), None);

@@ -1,4 +1,4 @@
-//! The received frames of one connection that wait for the caller.
+//! The bounded queue of received frames that wait for the caller, one for each connection.
 //!
 //! When the queue is full, the connection's task stops reading. TCP then slows the other side down.
 
@@ -40,7 +40,7 @@ impl ReceiveQueue {
             .map(|frame| HEADER_BYTES + frame.body.len())
             .sum::<usize>();
 
-        // The usual case, in which no frame has to be moved.
+        // Usually the queue is empty, and a swap avoids moving the frames.
         if inner.frames.is_empty() {
             std::mem::swap(&mut inner.frames, frames);
         } else {
@@ -52,7 +52,8 @@ impl ReceiveQueue {
         wake.wake();
     }
 
-    /// Ready if the queue is not full. Otherwise, the connection's task is woken when it has room.
+    /// Ready if the queue is not full. Otherwise, the connection's task is woken when it has
+    /// capacity again.
     pub(crate) fn poll_capacity(&self, cx: &Context<'_>) -> Poll<()> {
         let mut inner = lock(&self.inner);
         if inner.bytes < self.bytes_max {
@@ -90,7 +91,7 @@ impl ReceiveQueue {
         inner.bytes = 0;
 
         let wake = inner.task.take();
-        // Released first, so that the woken task does not have to wait for the lock.
+        // Unlock first, so that the woken task does not have to wait for the lock.
         drop(inner);
         wake.wake();
         Poll::Ready(Ok(frames))

@@ -1,4 +1,4 @@
-//! Why a connection is refused or closed, as the last frame tells the other side.
+//! [`Refusal`]: the reason in a connection's CLOSE frame, and its wire encoding.
 
 use std::fmt;
 
@@ -9,7 +9,7 @@ use crate::handshake::{Role, UNKNOWN_CLUSTER, Versions, cluster_text};
 /// The maximum length of the message in [`Refusal::Application`].
 const MESSAGE_BYTES_MAX: usize = 512;
 
-/// The code of [`Refusal::Application`].
+/// The wire code of [`Refusal::Application`].
 const APPLICATION_CODE_MIN: u16 = 256;
 
 /// Why a connection is rejected or closed. The other side receives the reason, so both can log it.
@@ -20,19 +20,19 @@ pub enum Refusal {
     Finished,
     /// The two sides have no common protocol version.
     Version {
-        /// The versions of the refusing side.
+        /// The protocol versions that the refusing side supports.
         ours: Versions,
     },
     /// The two sides belong to different clusters.
     WrongCluster {
-        /// The cluster of the refusing side.
+        /// The cluster id of the refusing side.
         ours: [u8; 16],
     },
-    /// Another node than expected is at this address.
+    /// A node other than the expected one listens at the dialed address.
     WrongNode {
-        /// The expected node.
+        /// The id of the node that the dialer expected.
         expected: u64,
-        /// The node at this address.
+        /// The id of the node that listens at the address.
         actual: u64,
     },
     /// The node is already connected with a higher boot number, so two copies of its data directory
@@ -43,7 +43,7 @@ pub enum Refusal {
     },
     /// The quota for connections of this role is used up.
     TooManyConnections {
-        /// The role.
+        /// The role whose quota is used up.
         role: Role,
     },
     /// The first frame was not a valid hello.
@@ -59,7 +59,7 @@ pub enum Refusal {
     },
     /// A frame had a kind that is not allowed at that point.
     UnexpectedKind {
-        /// The kind.
+        /// The kind of the unexpected frame.
         kind: u8,
     },
     /// Nothing was received for too long.
@@ -70,7 +70,7 @@ pub enum Refusal {
     TlsOnly,
     /// The rejecting side does not use TLS.
     NoTls,
-    /// The certificate belongs to someone else.
+    /// The certificate is missing, or was issued for another node or user.
     WrongCertificate {
         /// The actual and the expected owner of the certificate. Truncated after 512 bytes.
         message: String,
@@ -82,7 +82,7 @@ pub enum Refusal {
         /// A human-readable message. Truncated after 512 bytes.
         message: String,
     },
-    /// A reason that only a later version knows.
+    /// A reason that cannot be decoded, usually because it comes from a later release.
     Unknown {
         /// The code of the unknown reason.
         code: u16,
@@ -161,7 +161,7 @@ impl Refusal {
                 put_message(&mut out, message);
             }
             Refusal::WrongCertificate { message } => put_message(&mut out, message),
-            // For the other reasons, the code says everything.
+            // The other reasons have no fields.
             _ => {}
         }
         out.freeze()
@@ -185,13 +185,14 @@ impl Refusal {
             Refusal::TlsOnly => 13,
             Refusal::NoTls => 14,
             Refusal::WrongCertificate { .. } => 15,
-            // All reasons of callers share this code. Their own code is in the body.
+            // All application-defined reasons share this wire code. Their own code follows it.
             Refusal::Application { .. } => APPLICATION_CODE_MIN,
             Refusal::Unknown { code } => *code,
         }
     }
 
-    /// Returns [`Refusal::Unknown`] for everything invalid, because the connection ends anyway.
+    /// Decodes the body of a CLOSE frame. Invalid input gives [`Refusal::Unknown`], because the
+    /// connection ends anyway.
     pub(crate) fn decode(mut body: Bytes) -> Refusal {
         let Ok(code) = body.try_get_u16_le() else {
             return Refusal::Unknown { code: u16::MAX };
@@ -260,7 +261,7 @@ fn put_message(out: &mut BytesMut, message: &str) {
     out.extend(message.bytes().take(end));
 }
 
-/// The text goes to our log, so control characters are removed.
+/// Decodes the message of a refusal. Removes control characters, because the text gets logged.
 fn read_message(body: &[u8]) -> String {
     let text = body.get(..MESSAGE_BYTES_MAX).unwrap_or(body);
     let text = String::from_utf8_lossy(text);

@@ -1,5 +1,5 @@
-//! The frames that wait to be sent on one connection. Many callers add frames, and the connection's
-//! task takes them.
+//! The bounded queue of frames that wait to be sent on one connection. Many callers add frames, and
+//! the connection's task takes them.
 //!
 //! A frame that was taken may have been sent. A frame that is still in the queue was not.
 
@@ -47,10 +47,10 @@ struct Inner {
     bytes: usize,
     body_bytes_max: u32,
     closed: bool,
-    /// Why the queue was closed, if the other side is to learn it.
+    /// The reason to send to the other side, if the queue was closed with one.
     refusal: Option<Refusal>,
     dropped: u64,
-    /// The total size of all taken frames.
+    /// The total size of all frames that the connection's task has taken, with headers.
     drained_bytes: u64,
     task: WakerSlot,
     /// The number of callers that wait for capacity.
@@ -63,7 +63,7 @@ impl SendQueue {
             inner: Mutex::new(Inner {
                 frames: VecDeque::new(),
                 bytes: 0,
-                // Until the limit of the other side is known.
+                // This side's limit applies until the handshake reveals the other side's.
                 body_bytes_max: limits.frame_bytes_max,
                 closed: false,
                 refusal: None,
@@ -79,7 +79,7 @@ impl SendQueue {
         }
     }
 
-    /// Sets the limit of the other side, when it is known.
+    /// Sets the largest allowed body, once the handshake has negotiated it.
     pub(crate) fn set_body_bytes_max(&self, max: u32) {
         lock(&self.inner).body_bytes_max = max;
     }
@@ -89,17 +89,17 @@ impl SendQueue {
             .map_err(|(error, _)| error)
     }
 
-    /// Waits while the queue is full.
+    /// Queues a frame, and first waits while the queue is full.
     pub(crate) async fn push_when_ready(
         &self,
         kind: u8,
         request_id: u64,
         mut body: Body,
     ) -> Result<(), SendError> {
-        // Counts until this future ends, also if it is dropped.
+        // The caller counts as waiting until this future completes or is dropped.
         let waiting = Waiting::new(self);
         loop {
-            // Created before the attempt, so that a notification between the two is not missed.
+            // Subscribe before trying to push, so that no notification in between is missed.
             let drained = self.drained.notified();
             match self.try_push(kind, request_id, body) {
                 Ok(()) => break,
@@ -165,7 +165,7 @@ impl SendQueue {
 
         let _waiting = Waiting::new(self);
         loop {
-            // Created before the check, so that a notification between the two is not missed.
+            // Subscribe before checking the limits, so that no notification in between is missed.
             let drained = self.drained.notified();
             if !is_full() {
                 return;
@@ -189,7 +189,7 @@ impl SendQueue {
     ) -> bool {
         let mut inner = lock(&self.inner);
         let mut taken = 0;
-        // A closed queue ignores the budget and returns all frames, because it is not asked again.
+        // A closed queue ignores the budget and returns all frames, because this is the last drain.
         while taken < budget_bytes || inner.closed {
             let Some(frame) = inner.frames.pop_front() else {
                 break;
@@ -212,7 +212,7 @@ impl SendQueue {
         closed
     }
 
-    /// Accepts no more frames. Those in the queue can still be taken.
+    /// Closes the queue for new frames. The queued frames can still be drained.
     pub(crate) fn close(&self) {
         let mut inner = lock(&self.inner);
         inner.closed = true;
@@ -220,7 +220,7 @@ impl SendQueue {
         drop(inner);
         wake.wake();
 
-        // The callers that wait for room get an error now.
+        // The callers that wait for capacity get an error now.
         self.drained.notify_waiters();
     }
 
@@ -230,7 +230,7 @@ impl SendQueue {
         self.close();
     }
 
-    /// The reason that [`close_with`](Self::close_with) has given.
+    /// Removes and returns the reason that was passed to [`close_with`](Self::close_with).
     pub(crate) fn take_refusal(&self) -> Option<Refusal> {
         lock(&self.inner).refusal.take()
     }
@@ -239,7 +239,7 @@ impl SendQueue {
         lock(&self.inner).closed
     }
 
-    /// Drops all frames, because they are outdated.
+    /// Drops all queued frames, and counts them as dropped.
     pub(crate) fn clear(&self) {
         let mut inner = lock(&self.inner);
         inner.dropped += inner.frames.len() as u64;

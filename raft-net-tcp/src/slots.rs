@@ -1,7 +1,7 @@
-//! The slots for accepted connections.
+//! Enforces the quotas on accepted connections, by giving each connection a slot.
 //!
 //! Clients share a quota. A node has a slot of its own with each role, so that no other node can
-//! take it. When it connects again, it takes its slot back: the earlier connection may be broken,
+//! take it. When a node reconnects, it takes its slot back: the earlier connection may be broken,
 //! and this side may not know yet.
 
 use std::convert::Infallible;
@@ -15,18 +15,19 @@ use crate::handshake::{Hello, Policy, Role};
 use crate::refusal::Refusal;
 use crate::sync::lock;
 
-/// The number of data directories of a node that may be connected with the same role. After a disk
-/// was replaced, the earlier process may still run, and must not displace the new one.
+/// The number of incarnations (data directories) of a node that may be connected with the same
+/// role. After a disk was replaced, the earlier process may still run, and must not displace the
+/// new one.
 const INCARNATIONS_MAX: usize = 2;
 
-/// The slot of a connection. Dropping it makes room for another one.
+/// A connection's slot in the quota of its role. Dropping it frees the slot.
 #[derive(Debug)]
 pub(crate) enum Slot {
     Client {
         _permit: OwnedSemaphorePermit,
     },
     Node {
-        /// Gets an error when a newer connection takes the slot.
+        /// Completes with an error when a newer connection takes the slot.
         taken: oneshot::Receiver<Infallible>,
     },
 }
@@ -36,11 +37,14 @@ impl Slot {
     pub(crate) async fn taken(self) {
         match self {
             Slot::Client { _permit } => pending().await,
-            Slot::Node { taken } => drop(taken.await),
+            Slot::Node { taken } => {
+                let _ = taken.await;
+            }
         }
     }
 }
 
+/// The connection slots of a listener: a shared quota for clients, and a list for nodes.
 #[derive(Debug)]
 pub(crate) struct Slots {
     clients: Arc<Semaphore>,
@@ -51,7 +55,8 @@ pub(crate) struct Slots {
 struct NodeSlot {
     hello: Hello,
     is_known: bool,
-    /// Dropping it ends the connection. It is closed when the connection has ended.
+    /// The channel to the connection's [`Slot`]. Dropping this sender ends the connection, and the
+    /// channel closes when the connection has ended.
     connection: oneshot::Sender<Infallible>,
 }
 
@@ -80,9 +85,10 @@ impl Slots {
         let role = remote.role;
         let refusal = Refusal::TooManyConnections { role };
         if role == Role::Client {
-            let permit = self.clients.clone().try_acquire_owned();
-            let _permit = permit.map_err(|_| refusal)?;
-            return Ok(Slot::Client { _permit });
+            return match self.clients.clone().try_acquire_owned() {
+                Ok(permit) => Ok(Slot::Client { _permit: permit }),
+                Err(_) => Err(refusal),
+            };
         }
 
         let is_known = policy.knows(remote);
@@ -106,8 +112,8 @@ impl Slots {
             .iter()
             .filter(|slot| slot.hello.role == role && !slot.is_known);
         if same_node >= INCARNATIONS_MAX {
-            // A node can make up any number of incarnations. Its oldest connection gives way, so
-            // that it cannot take the slots of other nodes.
+            // A node can make up any number of incarnations. Its oldest connection is evicted, so
+            // that the node cannot take the slots of other nodes.
             if let Some(oldest) = nodes.iter().position(|slot| slot.is_of(remote)) {
                 nodes.remove(oldest);
             }

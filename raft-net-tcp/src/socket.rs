@@ -16,11 +16,11 @@ use tokio::time::Instant;
 use crate::system;
 use crate::tunnel::{ByteStream, Remote, Tunnel};
 
-/// The task of a connection moves about this number of bytes before others get a turn. They may
-/// include the node loop.
+/// The approximate number of bytes that a connection's task reads and writes before it yields to
+/// other tasks, which may include the node loop.
 const TURN_BYTES_MAX: usize = 64 * 1024;
 
-/// tokio ends the turn of a task after this number of operations, whatever their size.
+/// tokio's cooperative scheduling budget: a task yields after this many operations of any size.
 const TURN_OPERATIONS: usize = 128;
 
 /// A TCP connection that can change its runtime, or a [`Tunnel`].
@@ -30,23 +30,23 @@ const TURN_OPERATIONS: usize = 128;
 #[derive(Debug)]
 pub struct Socket {
     carrier: Carrier,
-    /// During the handshake of an accepted connection.
+    /// Measures the other side's silence. Only set during the handshake of an accepted connection.
     progress: Option<Arc<Progress>>,
-    /// Whether [`TURN_BYTES_MAX`] does not apply.
+    /// Whether the task may transfer more than [`BUDGET_BYTES`] without yielding.
     has_long_turns: bool,
-    /// The slot of an accepted connection in the limit for all of them.
+    /// The permit that counts an accepted connection towards `sockets_max`.
     _slot: Option<OwnedSemaphorePermit>,
 }
 
 #[derive(Debug)]
 enum Carrier {
-    /// Always there, except within [`Socket::enter_runtime`].
+    /// A TCP connection. It is `None` only within [`Socket::enter_runtime`], or after that fails.
     Tcp(Option<TcpStream>),
     Tunnel(Tunnel),
 }
 
-/// When this side last sent something in a handshake. The other side has to answer soon after that.
-/// What it sends does not count: a single byte now and then would keep its slot.
+/// Measures how long a handshake has waited for the other side, since this side last sent bytes.
+/// Received bytes do not reset the timer: otherwise an occasional byte would keep the slot.
 #[derive(Debug)]
 pub(crate) struct Progress {
     start: Instant,
@@ -66,20 +66,19 @@ impl Progress {
         self.at_ms.store(ms, Ordering::Relaxed);
     }
 
-    /// Time does not count as silence until [`resume`](Progress::resume). Returns the silence so
-    /// far.
+    /// Pauses the timer until [`resume`](SilenceTimer::resume). Returns the silence so far.
     pub(crate) fn pause(&self) -> Duration {
         let silence = self.silence();
         self.at_ms.store(u64::MAX, Ordering::Relaxed);
         silence
     }
 
-    /// Continues with this silence.
+    /// Resumes the timer at `silence`, the value that `pause` returned.
     pub(crate) fn resume(&self, silence: Duration) {
         self.sent_at(self.start.elapsed().saturating_sub(silence));
     }
 
-    /// How long this side has waited for the other one.
+    /// How long this side has waited for the other side.
     pub(crate) fn silence(&self) -> Duration {
         let last = Duration::from_millis(self.at_ms.load(Ordering::Relaxed));
         self.start.elapsed().saturating_sub(last)
@@ -104,7 +103,7 @@ impl Socket {
         }
     }
 
-    /// Who the program says the other side is. None for TCP.
+    /// The identity that the application has authenticated for a tunnel. `None` for TCP.
     pub(crate) fn vouched(&self) -> Option<&Remote> {
         match &self.carrier {
             Carrier::Tcp(_) => None,
@@ -112,7 +111,7 @@ impl Socket {
         }
     }
 
-    /// Waits for the first byte, and leaves it in the socket. None if the other side sends none.
+    /// Waits for the first byte, and leaves it in the socket. Returns `None` at the end of file.
     ///
     /// # Errors
     /// Any error of the socket. A tunnel does not support this.
@@ -162,13 +161,14 @@ impl Socket {
         system::end_after_silence(self.tcp()?, silence_max)
     }
 
-    /// Lets the connection read and write more before others get a turn.
+    /// Lets the connection's task transfer more than [`BUDGET_BYTES`] before it yields.
     pub(crate) fn take_long_turns(&mut self) {
         self.has_long_turns = true;
     }
 
-    /// Counts bytes as operations of the task. All further ones wait for its next turn when it has
-    /// used up this one, also those of other layers that read as long as there is data.
+    /// Charges `bytes` to the task's cooperative scheduling budget. When that is used up, all
+    /// further I/O of the task waits until it has yielded, even in layers that read as long as
+    /// there is data.
     fn count(&self, bytes: usize, cx: &mut Context<'_>) {
         if self.has_long_turns {
             return;
@@ -182,7 +182,7 @@ impl Socket {
         }
     }
 
-    /// The TCP connection.
+    /// Returns the TCP stream. Fails for a tunnel.
     pub(crate) fn tcp(&mut self) -> io::Result<&mut TcpStream> {
         match &mut self.carrier {
             Carrier::Tcp(tcp) => Ok(tcp.as_mut().ok_or(io::ErrorKind::NotConnected)?),
@@ -197,7 +197,7 @@ impl Socket {
         }
     }
 
-    /// Writes to the connection, and notes progress.
+    /// Writes to the connection, restarts the silence timer, and charges the task's budget.
     fn write(
         &mut self,
         cx: &mut Context<'_>,
@@ -205,7 +205,7 @@ impl Socket {
     ) -> Poll<io::Result<usize>> {
         let written = write(Pin::new(self.stream()?), cx);
 
-        // Errors count too, because they end the connection anyway.
+        // Errors restart the timer too, because they end the connection anyway.
         if written.is_ready()
             && let Some(progress) = &self.progress
         {
@@ -266,7 +266,7 @@ impl AsyncWrite for Socket {
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        // The bytes have counted as progress when they were written.
+        // The write has already restarted the silence timer, so a flush does not.
         Pin::new(self.stream()?).poll_flush(cx)
     }
 

@@ -1,9 +1,10 @@
-//! Locking, and waking a task once.
+//! Synchronization helpers: a mutex lock that ignores poisoning, and a slot for a task's waker.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Waker};
 
-/// Ignores poisoning: all data stays consistent between any two statements under a lock.
+/// Locks a mutex, and ignores poisoning: all data stays consistent between any two statements under
+/// a lock.
 pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
@@ -16,7 +17,7 @@ pub(crate) struct WakerSlot(Option<Waker>);
 impl WakerSlot {
     pub(crate) fn register(&mut self, cx: &Context<'_>) {
         match &self.0 {
-            // Nearly always the same task, and cloning a waker is not free.
+            // Avoid cloning the waker: nearly always, the same task registers again.
             Some(waker) if waker.will_wake(cx.waker()) => {}
             _ => self.0 = Some(cx.waker().clone()),
         }
@@ -29,6 +30,7 @@ impl WakerSlot {
     }
 }
 
+/// A waker that was taken from a [`WakerSlot`], to be woken after the lock is released.
 pub(crate) struct Wake(Option<Waker>);
 
 impl Wake {

@@ -1,4 +1,5 @@
-//! Secures connections before the handshake of this crate, and says who the other side is.
+//! The [`Transport`] trait, which secures a connection before this crate's handshake, and the
+//! [`Certificate`] that identifies the other side.
 
 use std::collections::hash_map::RandomState;
 use std::hash::BuildHasher;
@@ -20,17 +21,17 @@ use crate::socket::Socket;
 /// The DNS name that every node certificate contains.
 pub const ANY_NODE: &str = "node.raft-kv.internal";
 
-/// What the names of users end with, in their certificates.
+/// The suffix of a user's DNS name in a certificate.
 const USERS: &str = ".user.raft-kv.internal";
 
-/// After a CA was removed, the connections from before end within this time. Not all at once, so
-/// that they are not all opened again at the same moment.
+/// The time within which existing connections close after a CA was removed. The closes are spread
+/// over this time, so that not all connections are reopened at the same moment.
 const CLOSE_WITHIN: Duration = Duration::from_secs(60);
 
 /// The first byte of a TLS connection: a handshake record.
 pub(crate) const TLS_RECORD: u8 = 0x16;
 
-/// Secures connections. It is called once for each of them.
+/// Opens and secures connections, for example with TLS. It is called once for each connection.
 #[async_trait]
 pub trait Transport: Send + Sync + 'static {
     /// Opens a connection, before it is secured. By default, that is TCP to `host:port`.
@@ -53,7 +54,8 @@ pub trait Transport: Send + Sync + 'static {
     /// If the connection is rejected. The error says why.
     async fn accept(&self, socket: Socket) -> io::Result<Secured>;
 
-    /// Secures a connection that this side made. The other side has to be this node, or any node.
+    /// Secures a connection that this side made. The other side must be `node`, or any node if that
+    /// is `None`.
     ///
     /// # Errors
     /// As for [`accept`](Transport::accept).
@@ -69,12 +71,12 @@ pub trait Transport: Send + Sync + 'static {
     }
 }
 
-/// The bytes of a secured connection.
+/// The byte stream of a secured connection.
 pub trait Stream: AsyncRead + AsyncWrite + Send + Unpin {
     /// The socket of the connection.
     fn socket(&mut self) -> &mut Socket;
 
-    /// Explains an error that the operating system did not cause.
+    /// Describes an error of the security layer, such as TLS. `None` for an error of the socket.
     fn explain(&self, error: &io::Error) -> Option<String> {
         let _ = error;
         None
@@ -89,9 +91,9 @@ impl Stream for Socket {
 
 /// A connection that a [`Transport`] has secured.
 pub struct Secured {
-    /// The connection.
+    /// The byte stream of the connection.
     pub stream: Box<dyn Stream>,
-    /// Who the other side is.
+    /// Whether the connection uses TLS, and the certificate of the other side.
     pub security: Security,
     /// Whether the other side speaks HTTP.
     pub http: bool,
@@ -103,7 +105,8 @@ pub struct Security {
     /// Whether the connection uses TLS, or is a [`Tunnel`](crate::Tunnel) that the application
     /// secures.
     pub tls: bool,
-    /// The certificate of the other side. Always none without TLS. With TLS, clients may have none.
+    /// The certificate of the other side. Always `None` without TLS. With TLS, clients may have
+    /// none.
     pub certificate: Option<Certificate>,
 }
 
@@ -121,7 +124,7 @@ impl fmt::Debug for Secured {
 pub struct Plain;
 
 impl Plain {
-    /// A connection without TLS.
+    /// Wraps a socket as a plaintext connection.
     pub(crate) fn secured(socket: Socket, http: bool) -> Secured {
         Secured {
             stream: Box::new(socket),
@@ -135,7 +138,7 @@ impl Plain {
 impl Transport for Plain {
     async fn accept(&self, mut socket: Socket) -> io::Result<Secured> {
         match socket.first_byte().await? {
-            // A node that changes to TLS then tries again without it.
+            // After this refusal, a node that is migrating to TLS retries in plaintext.
             Some(TLS_RECORD) => Err(refuse_frames(socket, Refusal::NoTls).await),
             // Every method of HTTP begins with a capital letter, and our preamble does not. The
             // handshake refuses all other protocols.
@@ -156,13 +159,13 @@ pub struct Certificate {
     names: Arc<[String]>,
     common_name: Option<Arc<str>>,
     is_for: Arc<dyn Fn(&str) -> bool + Send + Sync>,
-    /// Changes when a CA is removed.
+    /// A counter that rises when a CA is removed.
     removals: watch::Receiver<u64>,
 }
 
 impl Certificate {
-    /// `is_for` tells whether the certificate is valid for a DNS name. `removals` changes when a CA
-    /// is removed.
+    /// Creates a certificate with the DNS names `names`. `is_for` tells whether the certificate is
+    /// valid for a DNS name. `ca_removals` changes when a CA is removed.
     pub fn new(
         names: impl IntoIterator<Item = String>,
         is_for: impl Fn(&str) -> bool + Send + Sync + 'static,
@@ -185,24 +188,25 @@ impl Certificate {
         }
     }
 
-    /// The common name of its subject, if it has exactly one. No other method looks at it.
+    /// The common name of the certificate's subject, if it has exactly one. No other method uses
+    /// it.
     pub fn common_name(&self) -> Option<&str> {
         self.common_name.as_deref()
     }
 
-    /// Whether the other side is this node.
+    /// Whether the certificate is valid for the node with the id `node`.
     pub fn is_node(&self, node: u64) -> bool {
         (self.is_for)(&node_name(node))
     }
 
-    /// Whether the other side is any node.
+    /// Whether the certificate belongs to a node, whatever its id.
     pub fn is_any_node(&self) -> bool {
         (self.is_for)(ANY_NODE)
     }
 
-    /// Whether the other side is this user.
+    /// Whether the certificate is valid for the user `name`.
     pub fn is_user(&self, name: &str) -> bool {
-        // DNS ignores case, and names of users do not.
+        // DNS names ignore case, but user names do not, so only lowercase names can match.
         is_user_name(name) && (self.is_for)(&user_name(name))
     }
 
@@ -212,7 +216,7 @@ impl Certificate {
             .names
             .iter()
             .filter_map(|name| name.strip_suffix(USERS));
-        // The names are only text. `is_user` decides whether the certificate is valid for one.
+        // The listed names are unverified. `is_user` checks that the certificate is valid for one.
         users.find(|name| self.is_user(name))
     }
 
@@ -221,7 +225,7 @@ impl Certificate {
         (self.is_for)(name)
     }
 
-    /// The DNS names, for messages. Do not decide anything by them.
+    /// The certificate's DNS names, for error and log messages. Do not use them for authorization.
     pub fn names(&self) -> &[String] {
         &self.names
     }
@@ -265,8 +269,8 @@ pub fn user_name(user: &str) -> String {
     format!("{user}{USERS}")
 }
 
-/// Whether this can be the name of a user in a certificate: 1 to 63 characters from `a` to `z`, `0`
-/// to `9` and `-`, without `-` at either end.
+/// Whether `name` can be the name of a user in a certificate: 1 to 63 characters from `a` to `z`,
+/// `0` to `9` and `-`, without `-` at either end.
 pub fn is_user_name(name: &str) -> bool {
     let fits = |c: u8| c.is_ascii_lowercase() || c.is_ascii_digit() || c == b'-';
     (1..=63).contains(&name.len())

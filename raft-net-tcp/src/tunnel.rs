@@ -1,7 +1,8 @@
-//! Connections that the program opens and accepts itself, such as upgraded HTTP requests.
+//! Tunnels: connections that the application opens and accepts itself, such as upgraded HTTP
+//! requests.
 //!
-//! The program vouches for who the other side is, and that counts like a certificate. Handshake,
-//! checksums and limits are the same as with TCP.
+//! The application authenticates the other side, and that identity counts like a certificate.
+//! Handshake, checksums and limits are the same as with TCP.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::pin::Pin;
@@ -31,7 +32,7 @@ pub enum Remote {
 }
 
 impl Remote {
-    /// A certificate that says the same.
+    /// Builds a [`Certificate`] that stands for this identity.
     fn certificate(&self) -> Certificate {
         let names = match self {
             Remote::Node(id) => vec![node_name(*id), ANY_NODE.to_owned()],
@@ -44,7 +45,7 @@ impl Remote {
         let is_for = move |name: &str| {
             valid.iter().any(|valid| valid == name) || (has_any_id && name.ends_with(ANY_NODE))
         };
-        // No CA can be removed.
+        // A tunnel has no CA, so the channel never reports a removal.
         Certificate::new(names, is_for, watch::channel(0).1)
     }
 }
@@ -60,11 +61,12 @@ pub struct Tunnel {
 }
 
 impl Tunnel {
-    /// Used where a TCP connection has an IP address and a port.
+    /// The placeholder for the socket address of a tunnel, which has no IP address or port.
     pub const NO_ADDRESS: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::UNSPECIFIED), 0);
 
-    /// Vouches that the other side of `stream` is `remote`. Call this only after authenticating the
-    /// other side, because nothing else checks it. Nothing else encrypts the stream either.
+    /// Creates a tunnel whose other side is trusted to be `remote`. Call this function only after
+    /// authenticating the other side, because nothing else checks it. Nothing else encrypts the
+    /// stream either.
     pub fn new(
         stream: impl AsyncRead + AsyncWrite + Send + Unpin + 'static,
         remote: Remote,
@@ -90,7 +92,8 @@ type Opening = Pin<Box<dyn Future<Output = io::Result<Tunnel>> + Send>>;
 pub struct Tunnels(Arc<dyn Fn(String) -> Opening + Send + Sync>);
 
 impl Tunnels {
-    /// `open` opens a tunnel to an address. Its future is dropped if it takes too long.
+    /// Creates the transport. `open` opens a tunnel to an address. Its future is dropped if it
+    /// takes too long.
     pub fn new<F>(open: impl Fn(String) -> F + Send + Sync + 'static) -> Tunnels
     where
         F: Future<Output = io::Result<Tunnel>> + Send + 'static,
@@ -99,8 +102,8 @@ impl Tunnels {
     }
 
     /// Whether a string can be the address of a tunnel: 1 to 255 letters, digits and `._:/@[]%+=-`,
-    /// with no `-` at the start. Only the application knows what it means. It may come from another
-    /// process and end up in a command, so it has nothing that a shell would run.
+    /// with no `-` at the start. Only the application knows what it means. An address may come from
+    /// another process and end up in a command, so it must contain nothing that a shell would run.
     pub fn is_address(text: &str) -> bool {
         let fits = |c: u8| c.is_ascii_alphanumeric() || b"._:/@[]%+=-".contains(&c);
         (1..=255).contains(&text.len()) && text.bytes().all(fits) && !text.starts_with('-')
@@ -121,7 +124,7 @@ impl Transport for Tunnels {
             why,
         };
 
-        // It may come from another process.
+        // Validate the address, because it may come from another process.
         if !Tunnels::is_address(address) {
             return Err(failed("this is not an address".to_owned()));
         }
@@ -159,7 +162,7 @@ impl Transport for Tunnels {
     }
 }
 
-/// Nobody has vouched for a TCP connection.
+/// Returns the authenticated identity of a tunnel. Fails for a TCP connection, which has none.
 fn vouched(socket: &Socket) -> io::Result<&Remote> {
     Ok(socket.vouched().ok_or(io::ErrorKind::PermissionDenied)?)
 }

@@ -1,4 +1,4 @@
-//! Shares the thread of the handshakes between the addresses of the other sides.
+//! Fair queueing for handshakes: shares their thread between the remote IP addresses.
 
 use std::collections::BTreeMap;
 use std::future::poll_fn;
@@ -12,14 +12,14 @@ use tokio::task::yield_now;
 use crate::socket::Progress;
 use crate::sync::lock;
 
-/// The wait for the first steps does not count as silence. A handshake with TLS has about three.
-/// Without a limit, a byte now and then would keep its slot.
+/// The number of initial handshake steps whose wait for the lock does not count as silence. A TLS
+/// handshake has about three. Without a limit, an occasional byte would keep a handshake's slot.
 const EXCUSED_STEPS: usize = 8;
 
-/// Held during a step. Waiting handshakes get it in their order.
+/// The lock of one IP address, which a handshake holds during a step. It is granted in FIFO order.
 type Turn = tokio::sync::Mutex<()>;
 
-/// The turns of the addresses from which handshakes are in progress.
+/// Schedules handshakes fairly, with one lock for each IP address that has handshakes in progress.
 ///
 /// Before the handshake, only the address identifies the other side. A flood of handshakes usually
 /// comes from a few addresses, which differ from those of nodes and health checks.
@@ -27,8 +27,8 @@ type Turn = tokio::sync::Mutex<()>;
 pub(crate) struct Turns(Mutex<BTreeMap<IpAddr, Weak<Turn>>>);
 
 impl Turns {
-    /// Carries out a handshake. Between two steps of those from the same address, the thread runs
-    /// all other tasks.
+    /// Runs a handshake step by step, where a step is one poll. Between two steps of handshakes
+    /// from one IP address, the thread runs all other tasks.
     pub(crate) async fn share<T>(
         &self,
         from: IpAddr,
@@ -40,8 +40,8 @@ impl Turns {
         let mut excused = 0..EXCUSED_STEPS;
 
         loop {
-            // Waiting for a turn is not the fault of the other side, so it does not count as
-            // silence at first.
+            // Waiting for the lock is not the other side's fault, so it does not count as silence
+            // during the first steps.
             let silence = excused.next().map(|_| progress.pause());
             let step = turn.clone().lock_owned().await;
             if let Some(silence) = silence {
@@ -50,7 +50,7 @@ impl Turns {
 
             let done = poll_fn(|cx| Poll::Ready(handshake.as_mut().poll(cx))).await;
             tokio::spawn(async move {
-                // Release the turn only after the other tasks have run, so that one address cannot
+                // Release the lock only after the other tasks have run, so that one address cannot
                 // occupy the thread.
                 yield_now().await;
                 drop(step);
@@ -75,7 +75,7 @@ impl Turns {
 
     fn of(&self, from: IpAddr) -> Arc<Turn> {
         let from = match from.to_canonical() {
-            // A machine can use all addresses of such a network.
+            // One machine can use all addresses of an IPv6 /64 network, so they share a lock.
             IpAddr::V6(address) => Ipv6Addr::from_bits(address.to_bits() >> 64 << 64).into(),
             address => address,
         };

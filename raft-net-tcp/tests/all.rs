@@ -1,4 +1,4 @@
-//! All tests are one program, so that it is linked only once. `cargo test --test
+//! All tests are one binary, so that it is linked only once. `cargo test --test
 //! raft-net-tcp peer::` runs the tests of one file.
 #![allow(
     clippy::unwrap_used,

@@ -243,10 +243,12 @@ fn requests_fail_when_the_runtime_of_the_connection_is_dropped() {
     let other_runtime = tokio::runtime::Runtime::new().unwrap();
     let listener = other_runtime.block_on(listen(1, patient_network()));
     let runtime = tokio::runtime::Runtime::new().unwrap();
-    let client = runtime.block_on(Client::connect(&address(&listener), &dial(Role::Client)));
-    let client = client.unwrap();
-    let link = runtime.block_on(dial(Role::Client).connect(&address(&listener)));
-    let link = link.unwrap();
+    let client = runtime
+        .block_on(Client::connect(&address(&listener), &dial(Role::Client)))
+        .unwrap();
+    let link = runtime
+        .block_on(dial(Role::Client).connect(&address(&listener)))
+        .unwrap();
 
     drop(runtime);
 

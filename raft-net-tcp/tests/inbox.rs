@@ -65,8 +65,9 @@ async fn dropping_the_inbox_closes_its_connections() {
 async fn large_requests_and_replies_wait_for_capacity() {
     static BLOB: [u8; 256 << 10] = [7; 256 << 10];
     let listener = listen(1, patient_network()).await;
-    let client = Client::connect(&address(&listener), &dial(Role::Client)).await;
-    let client = client.unwrap();
+    let client = Client::connect(&address(&listener), &dial(Role::Client))
+        .await
+        .unwrap();
     let mut inbox = Inbox::new(listener);
 
     let serve = async {

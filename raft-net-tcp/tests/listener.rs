@@ -134,8 +134,8 @@ async fn many_frames_are_received_as_few_batches() {
     assert!(batches < 500, "{batches} batches");
 }
 
-/// All connections may share a thread with the node loop. What arrives within one turn of a
-/// connection is one batch here.
+/// All connections may share a thread with the node loop. The frames that a connection's task reads
+/// before it yields form one batch here.
 #[tokio::test]
 async fn a_busy_connection_has_short_turns() {
     let mut listener = listen(1, patient_network()).await;
@@ -146,7 +146,7 @@ async fn a_busy_connection_has_short_turns() {
     let mut frames = 0;
     while frames < 2000 {
         let batch = soon(far.receiver.recv_many()).await.unwrap();
-        // The last read of a turn may exceed its limit.
+        // The last read before the task yields may exceed its byte budget.
         assert!(batch.len() * 3000 <= 128 << 10, "{} frames", batch.len());
         frames += batch.len();
     }
@@ -386,7 +386,7 @@ async fn unknown_nodes_take_no_places_of_known_ones() {
     }
 }
 
-/// With room for 64 handshakes, 200 silent connections do not keep a peer out.
+/// With capacity for 64 handshakes, 200 silent connections do not keep a peer out.
 #[tokio::test]
 async fn many_idle_connections_do_not_keep_a_peer_out() {
     let mut config = patient_network();
@@ -594,7 +594,7 @@ async fn http_connections_are_handed_to_the_owner() {
     assert_eq!(listener.stats().refused, 2);
 }
 
-/// The error of the dialer names the protocol that answered.
+/// The error of the dialer names the protocol of the server.
 #[tokio::test]
 async fn dialling_an_http_server() {
     let server = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();

@@ -189,7 +189,7 @@ fn no_common_version_is_known_to_both_sides() {
     );
 }
 
-/// Another node answers at a reused address. Whichever side notices tells the other. F-N3.
+/// Another node responds at a reused address. Whichever side notices tells the other. F-N3.
 #[test]
 fn the_wrong_node_is_refused_by_either_side() {
     let wrong = Refusal::WrongNode {
@@ -201,7 +201,7 @@ fn the_wrong_node_is_refused_by_either_side() {
     assert_eq!(closed(&mut three), CloseReason::Refused(wrong.clone()));
     assert_eq!(closed(&mut one), CloseReason::Remote(wrong.clone()));
 
-    // The acceptor answers although it is the wrong node, because it was not told which one is
+    // The acceptor responds although it is the wrong node, because it was not told which one is
     // expected.
     let mut blind = dialer();
     let mut three = acceptor();

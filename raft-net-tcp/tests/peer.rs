@@ -159,7 +159,7 @@ async fn an_outdated_connection_is_replaced() {
     assert!(matches!(error, PeerError::Closed { .. }), "{error}");
 }
 
-/// One peer accepts connections but never answers, and another accepts none. Frames for a third
+/// One peer accepts connections but never responds, and another accepts none. Frames for a third
 /// peer are not delayed.
 #[tokio::test]
 async fn a_black_hole_delays_nobody_else() {

@@ -1,4 +1,4 @@
-//! Streams of bytes that are split anywhere, damaged or arbitrary, on connections without sockets.
+//! Streams of bytes that are split anywhere, corrupt or arbitrary, on connections without sockets.
 
 use proptest::prelude::*;
 use raft_net_tcp::{Body, CloseReason, Connection, Event, Frame};
@@ -90,14 +90,14 @@ proptest! {
     /// One flipped bit never yields a wrong frame. Either a checksum fails, or the receiver waits
     /// for more bytes and reports a truncated frame at the end of the stream. F-N11.
     #[test]
-    fn a_flipped_bit_never_yields_a_wrong_frame(frames in frames(), place in any::<prop::sample::Index>(), bit in 0..8u8) {
+    fn a_flipped_bit_never_yields_a_wrong_frame(frames in frames(), position in any::<prop::sample::Index>(), bit in 0..8u8) {
         let (mut sender, mut receiver) = pair();
         for &(kind, id, bytes) in &frames {
             sender.send(kind, id, &body(id, bytes).into()).unwrap();
         }
         let mut stream = out(&mut sender, START);
-        let place = place.index(stream.len());
-        stream[place] ^= 1 << bit;
+        let position = position.index(stream.len());
+        stream[position] ^= 1 << bit;
         receiver.receive(&stream, START);
         receiver.handle_end();
         let mut events = events(&mut receiver);
@@ -117,10 +117,10 @@ proptest! {
 
     /// A flipped bit in the hello is always noticed.
     #[test]
-    fn a_flipped_bit_in_the_hello_is_noticed(place in any::<prop::sample::Index>(), bit in 0..8u8) {
+    fn a_flipped_bit_in_the_hello_is_noticed(position in any::<prop::sample::Index>(), bit in 0..8u8) {
         let mut stream = out(&mut dialer(), START);
-        let place = place.index(stream.len());
-        stream[place] ^= 1 << bit;
+        let position = position.index(stream.len());
+        stream[position] ^= 1 << bit;
         let mut connection = acceptor();
         connection.receive(&stream, START);
         connection.handle_end();

@@ -210,7 +210,7 @@ async fn an_impostor_is_refused_and_both_sides_say_why() {
     assert!(error.contains("no CA in ca.crt has signed"), "{error}");
 }
 
-/// The certificate of another CA is refused by every protocol of the port, also after the CA was
+/// The certificate of another CA is rejected by every protocol of the port, also after the CA was
 /// trusted before. etcd GHSA-3wh4-j44w-pg92: one listener lacked a setting.
 #[tokio::test]
 async fn a_removed_ca_is_refused_by_every_protocol() {
@@ -263,7 +263,7 @@ async fn a_removed_ca_is_refused_by_every_protocol() {
     served.await.unwrap();
 }
 
-/// Sends a request over HTTPS as other programs do: without our name in ALPN.
+/// Sends a request over HTTPS as other HTTP clients do: without our name in ALPN.
 async fn https(listener: &Listener, dir: &Path) -> io::Result<String> {
     use rustls::pki_types::pem::PemObject;
     use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
@@ -335,8 +335,10 @@ async fn long_chains_are_refused_by_both_sides() {
 async fn connect_to(dir: &Path, client: &Tls) -> io::Result<Secured> {
     use rustls::pki_types::pem::PemObject;
     use rustls::pki_types::{CertificateDer, PrivateKeyDer};
-    let chain = CertificateDer::pem_file_iter(dir.join("tls.crt")).unwrap();
-    let chain = chain.map(Result::unwrap).collect();
+    let chain = CertificateDer::pem_file_iter(dir.join("tls.crt"))
+        .unwrap()
+        .map(Result::unwrap)
+        .collect();
     let key = PrivateKeyDer::from_pem_file(dir.join("tls.key")).unwrap();
     #[expect(deprecated, reason = "as in the crate")]
     let provider = rustls::crypto::ring::default_provider();
@@ -482,8 +484,9 @@ async fn a_peer_connects_again_after_a_ca_was_removed() {
     echo(listener);
     let mut again = JoinSet::new();
     for seed in 0..60 {
-        let dial = raft_net_tcp::Dial::new(config.clone(), Role::Peer, local(9));
-        let dial = dial.expect_node(1).transport(tls.clone());
+        let dial = raft_net_tcp::Dial::new(config.clone(), Role::Peer, local(9))
+            .expect_node(1)
+            .transport(tls.clone());
         let peer = Peer::spawn(address.clone(), dial, Overflow::DropOldest, seed).unwrap();
         status(&peer, |status| status.connections == 1).await;
         again.spawn(async move {
@@ -564,7 +567,7 @@ async fn everything_is_sent_without_another_write() {
         .await
         .unwrap();
     let mut far = soon(listener.accept()).await;
-    // More than all buffers have room for.
+    // The frames exceed the capacity of all buffers.
     for id in 0..7 {
         near.sender.try_send(1, id, vec![7; 1 << 20]).unwrap();
     }

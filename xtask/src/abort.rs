@@ -1,6 +1,7 @@
 //! Ends all threads of a run after the first failure, or after Ctrl-C.
 //!
-//! They return with an error, so that the processes are killed when their owners are dropped.
+//! The threads return with an error, so that the processes are killed when their owners are
+//! dropped.
 
 use std::sync::OnceLock;
 use std::thread::{self, ScopedJoinHandle};
@@ -12,7 +13,7 @@ use signal_hook::iterator::Signals;
 
 use crate::local::wait_for;
 
-/// How long anything may take that must happen, on a busy machine.
+/// How long to wait for something that must happen, on a busy machine.
 pub(crate) const WAIT_TIMEOUT: Duration = Duration::from_secs(180);
 
 const INTERRUPTED: &str = "interrupted";
@@ -20,8 +21,8 @@ const INTERRUPTED: &str = "interrupted";
 static REASON: OnceLock<String> = OnceLock::new();
 
 pub(crate) fn on_signals() -> Result<()> {
-    let signals = Signals::new([SIGHUP, SIGINT, SIGTERM]);
-    let mut signals = signals.context("cannot watch for signals")?;
+    let mut signals =
+        Signals::new([SIGHUP, SIGINT, SIGTERM]).context("cannot watch for signals")?;
     thread::spawn(move || {
         signals.forever().next();
         REASON.get_or_init(|| INTERRUPTED.to_owned());

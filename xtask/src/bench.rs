@@ -38,12 +38,12 @@ enum Benchmark {
 /// Runs a benchmark.
 ///
 /// # Errors
-/// If a program cannot be built or started, or an answer was wrong.
+/// If a program cannot be built or started, or a response was wrong.
 pub fn run(arguments: &Arguments) -> Result<()> {
     let mut command = cargo::command(&["run", "--release", "--locked"]);
     let package = match arguments.benchmark {
         Benchmark::Cluster => {
-            // Only the shipped programs have TLS and the etcd API.
+            // Only the shipped binaries have TLS and the etcd API.
             let programs = Binaries::build_shipped(true)?;
             command.env("BENCH_RAFT_KV", programs.server);
             command.env("BENCH_RAFT_CLI", programs.client);
@@ -58,8 +58,10 @@ pub fn run(arguments: &Arguments) -> Result<()> {
 
     command.args(["--manifest-path", &format!("{package}/bench/Cargo.toml")]);
     command.args(["--target-dir", "target/bench/build", "--"]);
-    let status = command.args(&arguments.options).status();
-    let status = status.context("cannot run cargo")?;
+    let status = command
+        .args(&arguments.options)
+        .status()
+        .context("cannot run cargo")?;
     ensure!(
         status.success(),
         "the benchmark ended with {status}; see above"
@@ -67,7 +69,7 @@ pub fn run(arguments: &Arguments) -> Result<()> {
     Ok(())
 }
 
-/// Compares the counts of all loads with their figures.
+/// Compares the counts of all loads with the expected counts.
 ///
 /// # Errors
 /// If a count has risen, a tool is missing, or the figures are from other tools.

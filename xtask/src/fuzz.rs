@@ -29,7 +29,7 @@ pub struct Arguments {
 /// The time for each target in `cargo xtask long`.
 const LONG_SECONDS: u32 = 600;
 
-/// What makes a program report its coverage to libFuzzer.
+/// The compiler flags that make a binary report its coverage to libFuzzer.
 const RUSTFLAGS: &str = "--cfg=fuzzing -Cpasses=sancov-module \
     -Cllvm-args=-sanitizer-coverage-level=3 -Cllvm-args=-sanitizer-coverage-inline-8bit-counters \
     -Cllvm-args=-sanitizer-coverage-pc-table -Cllvm-args=-sanitizer-coverage-trace-compares";
@@ -45,9 +45,9 @@ const FUZZER_OPTIONS: [&str; 4] = [
 /// Where the code of a target is.
 #[derive(Clone, Copy, PartialEq)]
 enum Package {
-    /// A program with the name of the target, in this folder outside of the workspace.
+    /// A binary with the name of the target, in this folder outside of the workspace.
     Leaf(&'static str),
-    /// The one program of `xtask/fuzz`. It writes its own seeds.
+    /// The one binary of `xtask/fuzz`. It writes its own seeds.
     Shared,
 }
 
@@ -155,9 +155,11 @@ pub(crate) fn ci() -> Result<()> {
         package_compiles(&format!("{folder}/Cargo.toml"), &library)?;
     }
 
-    // With this profile, it is the program that `cargo test` has built.
+    // With this profile, it is the binary that `cargo test` has built.
     let run = |name| cargo_passes(&["run", "--profile=test", "--example=fuzz", name], &[]);
-    let shared = TARGETS.iter().filter(|it| it.run == Package::Shared);
+    let shared = TARGETS
+        .iter()
+        .filter(|target| target.run == Package::Shared);
     checks::all_pass(shared.map(|target| run(target.name)))
 }
 
@@ -202,7 +204,7 @@ fn folder(kind: &str, target: &str) -> Result<PathBuf> {
     Ok(folder)
 }
 
-/// Returns the path of the program.
+/// Builds a fuzz target, and returns the path of its binary.
 fn build(target: &Part<Package>) -> Result<PathBuf> {
     let mut cargo = cargo::command(&[
         "build",

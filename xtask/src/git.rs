@@ -9,8 +9,8 @@ use crate::cargo::workspace_root;
 
 /// Names the state of the source: the commit, and after `+` a hash of any uncommitted changes.
 pub(crate) fn commit() -> Result<String> {
-    let commit = output(&["rev-parse", "--short=8", "HEAD"])?;
-    let commit = commit.trim();
+    let head = output(&["rev-parse", "--short=8", "HEAD"])?;
+    let commit = head.trim();
 
     let changed = output(&["diff", "-z", "--name-only", "--no-renames", "HEAD"])?;
     let new = output(&["ls-files", "-z", "--others", "--exclude-standard"])?;

@@ -46,8 +46,11 @@ pub(crate) fn download(folder: &Path, module: &str, path: &str) -> Result<PathBu
 /// Checks a package of our module with `gofmt` and `go vet`.
 pub(crate) fn lint(package: &str, build_flags: &[&str]) -> Result<()> {
     let folder = module().join(package);
-    let output = Command::new("gofmt").arg("-l").arg(&folder).output();
-    let output = output.context("cannot run `gofmt`; add Go's folder `bin` to the PATH")?;
+    let output = Command::new("gofmt")
+        .arg("-l")
+        .arg(&folder)
+        .output()
+        .context("cannot run `gofmt`; add Go's folder `bin` to the PATH")?;
     ensure!(
         output.status.success() && output.stdout.is_empty(),
         "some Go files are not formatted; run `gofmt -w xtask/go`"

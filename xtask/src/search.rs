@@ -43,7 +43,8 @@ pub fn run(arguments: &Arguments) -> Result<()> {
     searched(command.args(["--bound", bound]))
 }
 
-/// Runs the small searches, which take seconds. `sim::ci` says why the program is that of `mutants`.
+/// Runs the small searches, which take seconds. Like `sim::ci`, this uses the binary that was built
+/// for `mutants`, with no mutant active.
 pub(crate) fn ci() -> Result<()> {
     let mut command = Command::new(mutants::programs()?.search);
     searched(command.args(["--bound", "ci"]))

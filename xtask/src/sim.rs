@@ -8,13 +8,14 @@ use clap::Args;
 
 use crate::{cargo, git, mutants};
 
-/// The first seed of CI. A few coverage marks are so rare that not every range of seeds has them all.
+/// The first seed of CI. A few coverage marks are so rare that not every range of seeds has them
+/// all.
 const CI_FIRST_SEED: u64 = 502_401;
 /// How many seeds CI runs.
 const CI_SEEDS: u64 = 160;
-/// How many it runs with a database.
+/// How many seeds CI runs with a database.
 const CI_DATABASE_SEEDS: u64 = 60;
-/// How many it runs with reads at all nodes.
+/// How many seeds CI runs with reads at all nodes.
 const CI_READ_SEEDS: u64 = 12;
 
 /// Simulate whole clusters under faults
@@ -26,7 +27,7 @@ pub struct Arguments {
     arguments: Vec<String>,
 }
 
-/// The simulator and the state space search.
+/// The binaries of the simulator and of the state space search.
 pub(crate) struct Programs {
     /// `raft-kv-sim`.
     pub(crate) simulator: PathBuf,
@@ -35,12 +36,12 @@ pub(crate) struct Programs {
 }
 
 impl Programs {
-    /// Builds both programs.
+    /// Builds both binaries.
     pub(crate) fn build() -> Result<Programs> {
         Programs::built_by(&mut cargo::command(&["build"]), "")
     }
 
-    /// Builds both programs with a `cargo build` command. Their names end with `suffix`.
+    /// Builds both binaries with a `cargo build` command. Their names end with `suffix`.
     pub(crate) fn built_by(command: &mut Command, suffix: &str) -> Result<Programs> {
         let packages = ["raft-kv-sim", "raft-core-search"];
         let names = packages.map(|package| format!("{package}{suffix}"));
@@ -71,8 +72,8 @@ pub fn run(arguments: &Arguments) -> Result<()> {
 
 /// Simulates the seeds of CI, which must cover all coverage marks.
 ///
-/// The optimized program contains the mutants, but none is active. So `search`, `mutants`,
-/// `sim` and `replay` share one build.
+/// The optimized binary contains the mutants, but none is active. So `search`, `mutants`, `sim` and
+/// `replay` share one build.
 pub(crate) fn ci() -> Result<()> {
     let program = mutants::programs()?.simulator;
     let seeds = [
@@ -89,8 +90,8 @@ pub(crate) fn ci() -> Result<()> {
     simulate(Command::new(&program).args(["--database", "--seeds", &seeds]))
 }
 
-/// Checks that a seed is the same run in every build. The comparison with the program of `test`
-/// also shows that the mutants change nothing while they are off.
+/// Checks that a seed gives the same run in every build. The comparison with the binary of `test`
+/// also shows that the mutants change nothing while they are inactive.
 pub(crate) fn replay() -> Result<()> {
     let program = mutants::programs()?.simulator;
     // `cargo build` would choose other features than `cargo test`, and compile everything again.

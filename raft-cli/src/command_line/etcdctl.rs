@@ -6,7 +6,8 @@ use std::ffi::OsString;
 
 use clap::error::{ContextKind, ContextValue, Error, ErrorKind};
 
-/// Words of an `etcdctl` command line, and what to do instead. The first match counts.
+/// Words of an `etcdctl` command line, each with a tip that names the raft-cli equivalent. The
+/// first match wins.
 const EQUIVALENTS: &[(&str, &str)] = &[
     ("endpoint health", "use `health`"),
     ("endpoint hashkv", "use `check`"),
@@ -83,7 +84,8 @@ const RELEASE: &str = "use `lock NAME --lease ID --release`";
 const TLS: &str = "use --tls-dir with a directory that has ca.crt, tls.crt and tls.key";
 const TOKEN: &str = "use --token-file with a token from `user token`";
 
-/// Replaces the parser's tips, which only look at the spelling.
+/// If `error` is about an `etcdctl` command or option, replaces clap's spelling suggestions with
+/// the raft-cli equivalent.
 pub(super) fn suggest_equivalent(mut error: Error, words: &[OsString]) -> Error {
     let is_command = error.kind() == ErrorKind::InvalidSubcommand;
     let unknown = match error.kind() {
@@ -121,7 +123,8 @@ fn remove_separator_tip(error: &mut Error, option: &str) {
     }
 }
 
-/// What to do instead of a command line in which the parser does not know a word.
+/// Returns the tip for the command line `words`, in which the parser does not know the word
+/// `unknown`.
 fn equivalent(unknown: &str, is_command: bool, words: &[OsString]) -> Option<&'static str> {
     let is_option = unknown.starts_with('-');
     let has = |wanted: &str| wanted == unknown || words.iter().any(|word| word == wanted);

@@ -1,4 +1,4 @@
-//! The layout of the help: the commands are grouped, and only the first page has the global options.
+//! The layout of `--help`: commands are grouped, and only the top-level page lists global options.
 
 use std::ffi::OsString;
 use std::fmt::Write;
@@ -29,7 +29,7 @@ const INTRODUCTION: &str = "{about-with-newline}\n{usage-heading} {usage}\n\n";
 const GLOBAL_OPTIONS: &str =
     "`raft-cli --help` explains the global options, such as --endpoints and -o json.";
 
-/// Whether the parser's result is a page of the help.
+/// Whether a clap error is really a help page to display.
 pub(super) fn is_help(error: &Error) -> bool {
     matches!(
         error.kind(),
@@ -37,10 +37,10 @@ pub(super) fn is_help(error: &Error) -> bool {
     )
 }
 
-/// Returns the page that `words` ask for. This builds all commands, which other runs need not pay
-/// for.
+/// Renders the help page that `words` ask for, as a clap error. Rendering builds all subcommands,
+/// which is too slow to do on every run.
 pub(super) fn lay_out(mut program: Command, words: &[OsString]) -> Option<Error> {
-    // This copies the global options to each command.
+    // Building copies the global options to each subcommand.
     program.build();
 
     let commands = command_list(&program);

@@ -1,4 +1,4 @@
-//! The command line: parses it, and adds hints to the parser's errors.
+//! Parses the command line of raft-cli, and adds hints to the parser's errors.
 
 mod etcdctl;
 mod help;
@@ -84,7 +84,7 @@ pub(crate) struct ShellLine {
     pub(crate) command: ShellCommand,
 }
 
-/// Parses the arguments of the program, and the environment variables.
+/// Parses the arguments of the process, and the environment variables.
 pub(crate) fn parse(words: &[OsString]) -> Result<Cli, clap::Error> {
     parse_with_hints(words).map_err(|mut error| {
         if help::is_help(&error) {
@@ -104,15 +104,15 @@ pub(crate) fn parse_line(words: &[OsString]) -> Result<ShellLine, clap::Error> {
 
 /// Converts an error of the parser to one line, which says what is wrong and what to type instead.
 pub(crate) fn usage_failure(error: &clap::Error) -> Failure {
-    // For this error, the text of the parser is the whole help.
+    // For a missing subcommand, clap's message is the whole help page.
     if error.kind() == ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand {
         return Failure::usage("a command is missing");
     }
 
     let text = error.render().to_string();
     // The parser adds the usage and tips after an empty line.
-    let message = text.split("\n\n").next().unwrap_or_default().trim();
-    let message = message.trim_start_matches("error: ");
+    let first_paragraph = text.split("\n\n").next().unwrap_or_default();
+    let message = first_paragraph.trim().trim_start_matches("error: ");
     let mut words: Vec<String> = message.split_whitespace().map(str::to_owned).collect();
     if let Some(ContextValue::StyledStrs(suggestions)) = error.get(ContextKind::Suggested) {
         for suggestion in suggestions {
@@ -122,9 +122,9 @@ pub(crate) fn usage_failure(error: &clap::Error) -> Failure {
     Failure::usage(words.join(" ")).hint("`help` lists the commands, `help COMMAND` explains one")
 }
 
-/// Both kinds of command lines.
+/// A parsed command line: either the arguments of the process, or a line of the interactive shell.
 trait CommandLine: Parser {
-    /// The command, if it also exists in the shell.
+    /// Returns the parsed command, if the interactive shell offers that command too.
     fn shell_command(self) -> Option<ShellCommand>;
 }
 
@@ -171,7 +171,7 @@ fn try_parse<'a, L: CommandLine>(
     L::from_arg_matches(&environment::parse(L::command(), &words)?)
 }
 
-/// Adds a hint to the error for `export app/`, if the line is right with `--prefix`.
+/// Adds a hint to the error for a line such as `export app/`, which would be valid with `--prefix`.
 fn suggest_prefix<L: CommandLine>(mut error: clap::Error, words: &[OsString]) -> clap::Error {
     if error.kind() != ErrorKind::UnknownArgument {
         return error;
@@ -227,17 +227,17 @@ fn parse_key_as_prefix<L: CommandLine>(words: &[OsString]) -> Option<L> {
     })
 }
 
-/// The usage line of the command. The parser's own line also has the options that come from
-/// environment variables.
+/// Returns the general usage line of the subcommand that `error` is about. clap's own line also
+/// lists the options that were set by environment variables.
 fn full_usage(error: &clap::Error) -> Option<ContextValue> {
     let Some(ContextValue::StyledStr(usage)) = error.get(ContextKind::Usage) else {
         return None;
     };
 
     let mut command = Cli::command();
-    // Adds the global options to the subcommands.
+    // Building copies the global options to each subcommand.
     command.build();
-    // The first two words are `Usage:` and the program's name.
+    // The first two words are `Usage:` and the name of the binary.
     for word in usage.to_string().split_whitespace().skip(2) {
         let Some(subcommand) = command.find_subcommand(word) else {
             break;
@@ -278,8 +278,10 @@ mod tests {
     #[test]
     fn every_command_has_an_example() {
         for command in Cli::command().get_subcommands() {
-            let help = command.get_after_help().map(ToString::to_string);
-            let help = help.unwrap_or_default();
+            let help = command
+                .get_after_help()
+                .map(ToString::to_string)
+                .unwrap_or_default();
             assert!(help.contains("Example:"), "{}", command.get_name());
         }
     }

@@ -1,4 +1,4 @@
-//! The directory of `snapshot save --keep`, whose backups are named after their time.
+//! Backup rotation for `snapshot save --keep`: a directory of backups with timestamped names.
 
 use std::fs;
 use std::num::NonZeroUsize;
@@ -9,14 +9,14 @@ use time::OffsetDateTime;
 use crate::failure::{Exit, Failure, Outcome};
 use crate::output::note;
 
-/// The name of a backup, with `#` for each digit. These names sort by time.
+/// The file name of a backup, with `#` for each digit. These names sort by time.
 const NAME_PATTERN: &str = "raft-kv-########T######Z.snap";
 
 pub(super) struct BackupDirectory {
     /// The path for the backup that is saved now.
     pub(super) new_file: PathBuf,
-    /// The backups from before that time, the oldest first. Those of a clock that was ahead do not
-    /// count, or they would displace all others.
+    /// The backups that are older than `new_file`, oldest first. Backups with a future timestamp
+    /// are ignored, or they would displace all others.
     earlier: Vec<PathBuf>,
     /// The temporary files of earlier commands that were killed.
     unfinished: Vec<PathBuf>,
@@ -71,7 +71,7 @@ fn backup_name(time: OffsetDateTime) -> String {
     format!("raft-kv-{date}T{hour:02}{minute:02}{second:02}Z.snap")
 }
 
-/// The rest of a file name. None unless it begins with the name of a backup.
+/// Strips a leading backup name from a file name. None if it does not begin with one.
 fn after_backup_name(name: &str) -> Option<&str> {
     let (start, rest) = name.split_at_checked(NAME_PATTERN.len())?;
     let pattern = start.replace(|c: char| c.is_ascii_digit(), "#");

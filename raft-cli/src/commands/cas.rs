@@ -1,4 +1,4 @@
-//! `cas`.
+//! The `cas` command: compare-and-swap on the value of a key.
 
 use std::ffi::OsString;
 

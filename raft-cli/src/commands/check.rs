@@ -1,4 +1,4 @@
-//! `check`.
+//! The `check` command: detects replica divergence by comparing the members' state hashes.
 
 use clap::Args;
 use raft_kv_client::{AdminError, Comparison, ComparisonError};
@@ -61,11 +61,12 @@ impl From<ComparisonError> for Failure {
     }
 }
 
-/// A majority proves little, because a member may have copied its state from another one.
+/// The hint after replica divergence. It does not recommend the majority's data, because a member
+/// may have copied its state from another.
 const DIFFERENCE_HINT: &str = "stop writing, and keep a copy of all data directories. Members that agree may have copied the same \
     fault, so find out which data is right before you replace any: see \"Replica divergence\" in docs/operations/troubleshooting.md";
 
-/// The failure, unless all members were compared and are equal.
+/// Returns a failure if the replicas have diverged, or if a member could not be compared.
 fn failure(compared: &Comparison) -> Option<Failure> {
     if compared.has_difference() {
         return Some(Failure::new(Exit::Unhealthy, differences(compared)).hint(DIFFERENCE_HINT));
@@ -86,8 +87,9 @@ fn failure(compared: &Comparison) -> Option<Failure> {
 fn differences(compared: &Comparison) -> String {
     let mut lines = Vec::new();
     if !compared.has_equal_states() {
-        let hashes = compared.hashes.iter();
-        let hashes: Vec<_> = hashes
+        let hashes: Vec<_> = compared
+            .hashes
+            .iter()
             .map(|(id, hash)| format!("node {id}: {hash:016x}"))
             .collect();
         lines.push(format!(
@@ -97,7 +99,7 @@ fn differences(compared: &Comparison) -> String {
         ));
     }
 
-    lines.extend(compared.reported.iter().map(|it| it.text.clone()));
+    lines.extend(compared.reported.iter().map(|problem| problem.text.clone()));
     lines.join("; ")
 }
 
@@ -122,9 +124,9 @@ fn print(context: &mut Context, compared: &Comparison) -> Outcome {
             "index": at,
             "members": members,
             "not_compared": not_compared,
-            "reported": Vec::from_iter(reported.iter().map(|it| &it.text)),
+            "reported": Vec::from_iter(reported.iter().map(|problem| &problem.text)),
         }))?;
-        // The object already says what is wrong.
+        // The JSON object already says what is wrong.
         return failure.map_or(Ok(()), |failure| Err(failure.answered()));
     }
 
@@ -157,7 +159,7 @@ mod tests {
         assert_eq!(failure(&compared).unwrap().exit as u8, 6);
     }
 
-    /// Known fault F-O12.
+    /// Covers the known fault F-O12: replica divergence must be reported with each member's hash.
     #[test]
     fn a_difference_is_status_10_and_names_each_hash() {
         let compared = |hashes: [(u64, u64); 3]| {

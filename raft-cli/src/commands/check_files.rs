@@ -1,4 +1,4 @@
-//! `check --files`.
+//! The `check --files` command: makes the members scrub their files, and prints the reports.
 
 use std::time::Duration;
 
@@ -16,6 +16,7 @@ use crate::failure::{Exit, Failure, Outcome};
 use crate::output::{printable, waiting_for};
 use crate::values::duration;
 
+/// The default of `--wait`: how long a scrub may make no progress.
 const WAIT: Duration = Duration::from_secs(60);
 
 #[derive(Args, Clone, Copy, Debug)]
@@ -34,14 +35,15 @@ pub(super) struct FileArgs {
     last: bool,
 }
 
-/// The result for one node.
+/// The scrub report of one node, or the reason why there is none.
 struct Checked {
     id: u64,
     result: Result<FileCheck, NotChecked>,
 }
 
+/// Why a node has no scrub report.
 enum NotChecked {
-    /// The node knows of no check.
+    /// The node has not scrubbed its files since it started.
     NotStarted,
     Failed(EndpointState),
 }
@@ -79,7 +81,7 @@ pub(super) async fn check_files(context: &mut Context, args: &FileArgs) -> Outco
     print(context, &nodes, args)
 }
 
-/// Starts the check of a node, and follows it until all damage is repaired or it makes no progress.
+/// Starts a scrub on a node, and polls it until all corruption is repaired or progress stops.
 async fn check_node(client: Client, node: Member, args: FileArgs) -> Result<FileCheck, NotChecked> {
     let id = node.status.map_err(NotChecked::Failed)?.id;
     let ask = async |start| {
@@ -108,7 +110,7 @@ async fn check_node(client: Client, node: Member, args: FileArgs) -> Result<File
                 progress_at = Instant::now();
             }
             Ok(_) if is_overdue => break,
-            // An election may make a node refuse requests for a moment.
+            // An election may make a node reject requests for a moment.
             Ok(_) | Err(NotChecked::Failed(_)) if !is_overdue => {}
             failed => return failed,
         }
@@ -178,18 +180,22 @@ impl Checked {
     }
 }
 
-/// None if all files are known to be intact. `may_be_running` accepts unfinished checks.
+/// Returns a failure unless all files are known to be intact. With `may_be_running`, an unfinished
+/// scrub is no failure.
 fn failure(nodes: &[Checked], may_be_running: bool) -> Option<Failure> {
     let ids = |is_named: &dyn Fn(&Checked) -> bool| {
-        let named = nodes.iter().filter(|node| is_named(node));
-        let named: Vec<_> = named.map(|node| format!("node {}", node.id)).collect();
+        let named: Vec<_> = nodes
+            .iter()
+            .filter(|node| is_named(node))
+            .map(|node| format!("node {}", node.id))
+            .collect();
         (!named.is_empty()).then(|| named.join(" and "))
     };
 
     let is_damaged = |node: &Checked| {
         node.result
             .as_ref()
-            .is_ok_and(|it| it.repaired < it.damaged)
+            .is_ok_and(|report| report.repaired < report.damaged)
     };
     if let Some(ids) = ids(&is_damaged) {
         let failure = Failure::new(Exit::Unhealthy, format!("corruption remains on {ids}"));
@@ -212,7 +218,7 @@ fn print(context: &mut Context, nodes: &[Checked], args: &FileArgs) -> Outcome {
     if output.is_json() {
         let intact = nodes
             .iter()
-            .all(|it| it.result.as_ref().is_ok_and(is_intact));
+            .all(|node| node.result.as_ref().is_ok_and(is_intact));
         let members: Vec<_> = nodes.iter().map(Checked::json).collect();
         output.json(&json!({ "intact": intact, "members": members }))?;
         return failure.map_or(Ok(()), |failure| Err(failure.answered()));
@@ -248,7 +254,7 @@ mod tests {
             check.damaged = 2;
             check.repaired = repaired;
             let result = Ok(check);
-            failure(&[Checked { id: 1, result }], may_be_running).map(|it| it.exit as u8)
+            failure(&[Checked { id: 1, result }], may_be_running).map(|failure| failure.exit as u8)
         };
 
         assert_eq!(status(true, 2, false), None);

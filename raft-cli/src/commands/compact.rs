@@ -1,4 +1,4 @@
-//! `compact`.
+//! The `compact` command: discards the history before a revision.
 
 use clap::Args;
 use serde_json::json;

@@ -1,5 +1,5 @@
-//! `elect`: leads an election, or shows its leader. With --observe, it runs until it is
-//! interrupted; --timeout applies to the start.
+//! The `elect` command: campaigns in an election, or observes its leader. With --observe, it runs
+//! until it is interrupted; --timeout applies to the start.
 
 use std::ffi::OsString;
 use std::io::{self, Write};
@@ -9,7 +9,7 @@ use raft_kv_client::api::KeyValue;
 use raft_kv_client::{Cause, WatchError};
 use serde_json::json;
 
-use super::lock::{ExitResult, HoldArgs, Request};
+use super::lock::{ExitResult, HoldArgs, LockRequest};
 use super::watch::OutageReporter;
 use crate::context::Context;
 use crate::failure::{Exit, Failure, Outcome};
@@ -52,9 +52,9 @@ pub(crate) struct ElectArgs {
     hold: HoldArgs,
 }
 
-/// Leads an election.
+/// Campaigns in an election, and holds the leadership like a lock.
 pub(crate) async fn elect(context: &mut Context, args: ElectArgs) -> ExitResult {
-    let request = Request {
+    let request = LockRequest {
         name: args.name,
         value: args.value,
         limit: 1,
@@ -89,8 +89,7 @@ pub(super) async fn observe(context: &mut Context, args: ElectArgs) -> Outcome {
         let next = async {
             loop {
                 match observer.next().await {
-                    // The first answer has arrived, so the addresses are right: wait for the
-                    // cluster.
+                    // The first response has proven the endpoints right, so wait out the outage.
                     Err(WatchError::Unavailable(failure))
                         if failure.cause != Cause::OtherCluster => {}
                     Err(WatchError::Compacted { .. }) => {

@@ -1,4 +1,4 @@
-//! `export`. [`key_file`] specifies its output.
+//! The `export` command: prints keys and values in the format of [`key_file`].
 
 use std::ffi::OsString;
 
@@ -45,12 +45,13 @@ pub(crate) struct ExportArgs {
 pub(super) async fn export(context: &mut Context, args: ExportArgs) -> Outcome {
     let prefix = Bytes::from(args.prefix.unwrap_or_default().into_encoded_bytes());
     let keys = KeyRange::Prefix(prefix.clone());
-    // Each request gets the full time, because the output may go to a slow reader.
+    // Each request gets the full timeout, because the output may go to a slow reader.
     let client = context.patient_client();
 
-    // Ask before printing anything, so that an early failure leaves no output.
-    let counted = request(&client, keys.clone(), args.rev.unwrap_or(0), args.stale);
-    let counted = counted.count_only().await?;
+    // Count the keys before printing anything, so that an early failure leaves no output.
+    let counted = request(&client, keys.clone(), args.rev.unwrap_or(0), args.stale)
+        .count_only()
+        .await?;
     let revision = args.rev.unwrap_or(counted.header.revision);
     let header = key_file::header_line(revision, &prefix);
     context.output.raw(header.as_bytes())?;
@@ -75,7 +76,7 @@ pub(super) async fn export(context: &mut Context, args: ExportArgs) -> Outcome {
     let trailer = key_file::trailer_line(count);
     context.output.raw(trailer.as_bytes())?;
 
-    // The user may take the file for a copy of the keys.
+    // Warn about an empty export, which the user could mistake for a copy of the keys.
     if count == 0 {
         context.output.flush()?;
         note("the export has no keys");
@@ -84,13 +85,13 @@ pub(super) async fn export(context: &mut Context, args: ExportArgs) -> Outcome {
     Ok(())
 }
 
-/// A request for keys at a revision, or for the newest with 0.
+/// Builds the request for `keys` at `revision`. Revision 0 means the newest.
 fn request(client: &Client, keys: KeyRange, revision: Revision, stale: bool) -> Range {
     let range = client.range(keys).at(revision);
     if stale { range.stale() } else { range }
 }
 
-/// The failure of an export that has printed its first line.
+/// Adds to a failure that the export, whose header is already printed, is incomplete.
 fn incomplete(mut failure: Failure) -> Failure {
     failure.message = format!("the export is incomplete: {}", failure.message);
     if failure.exit == Exit::Compacted {

@@ -1,4 +1,4 @@
-//! `get`.
+//! The `get` command: prints the value of a key.
 
 use clap::Args;
 use raft_kv_client::api::KeyRange;
@@ -61,7 +61,7 @@ pub(super) async fn get(context: &mut Context, args: GetArgs) -> Outcome {
         let message = format!("there is no key {}", DisplayKey(&key));
         let mut failure = Failure::new(Exit::NotFound, message);
         failure.hint = no_match_hint(&KeyRange::Key(key)).map(Into::into);
-        // In JSON, the answer already says that there is no such key.
+        // In JSON, the printed object already says that there is no such key.
         return Err(failure.answered());
     };
 

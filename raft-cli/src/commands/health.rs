@@ -1,4 +1,4 @@
-//! `health`.
+//! The `health` command: checks the health of the cluster, or waits until it is healthy.
 
 use std::borrow::Cow;
 use std::time::Duration;
@@ -42,7 +42,7 @@ pub(crate) struct HealthArgs {
     all: bool,
 }
 
-/// The result of one check.
+/// The result of one health check.
 struct Report {
     health: Health,
     /// Problems of single members that make the cluster unhealthy: certificates that are about to
@@ -51,7 +51,7 @@ struct Report {
     /// Without `--all`: problems of single members of a cluster that works.
     warnings: Vec<String>,
     hint: Cow<'static, str>,
-    /// Whether a node belongs to another cluster than the one that the client has met first.
+    /// Whether a node belongs to another cluster than the first one that the client connected to.
     has_other_cluster: bool,
 }
 
@@ -96,9 +96,10 @@ async fn check_until_healthy(context: &mut Context, args: &HealthArgs) -> Outcom
     }
 }
 
-/// Checks the cluster once. `committed` is given with `--all`.
+/// Checks the cluster once. With `--all`, `committed` keeps the commit index that all members must
+/// reach.
 async fn check(context: &Context, committed: Option<&mut Option<u64>>) -> Report {
-    // A member that does not answer may use up the time limit. Leave some time for the read.
+    // A member that does not respond may use up the time limit. Leave some time for the read.
     let left = context.deadline.saturating_duration_since(Instant::now());
     let read_time = context.status_timeout().min(left / 2);
     let overview = overview_until(context, context.deadline - read_time).await;
@@ -117,13 +118,14 @@ async fn check(context: &Context, committed: Option<&mut Option<u64>>) -> Report
             health.read_failed(error);
         } else if let Some(leader) = ask_leader(context, &overview).await {
             health.reached = leader.voters_heard().count();
-            // With `--all`, these are problems, which are found below.
+            // With `--all`, silent or lagging members are reported below, as problems instead of
+            // warnings.
             if committed.is_none() {
                 warnings = find_warnings(context, &overview, leader).await;
             }
         }
     }
-    // With `--all`, these are problems too.
+    // With `--all`, disk faults are reported below, as problems instead of warnings.
     if committed.is_none() {
         warnings.extend(overview.disk_faults());
     }
@@ -131,7 +133,7 @@ async fn check(context: &Context, committed: Option<&mut Option<u64>>) -> Report
 
     let mut problems: Vec<String> = overview.expiring_certificates().collect();
     if let Some(committed) = committed {
-        // Stays the same in later checks, because new entries would move the goal.
+        // Keep the commit index of the first check, because new entries would move the goal.
         *committed = committed.or(overview.leader().map(|leader| leader.commit));
         let found = overview.member_problems(committed.unwrap_or(0));
         problems.extend(found.into_iter().map(|problem| problem.text));
@@ -143,12 +145,13 @@ async fn check(context: &Context, committed: Option<&mut Option<u64>>) -> Report
         problems,
         warnings,
         hint,
-        has_other_cluster: statuses.any(|it| matches!(it, Err(EndpointState::OtherCluster))),
+        has_other_cluster: statuses
+            .any(|status| matches!(status, Err(EndpointState::OtherCluster))),
     }
 }
 
-/// Asks the leader again after a read, which a majority has confirmed. By then, a leader that was
-/// just elected has heard from a majority.
+/// Fetches the leader's status again. Call it after a linearizable read, by which time even a new
+/// leader has heard from a majority.
 async fn ask_leader(context: &Context, overview: &Overview) -> Option<NodeStatus> {
     let id = overview.leader()?.id;
     let mut members = overview.members.iter();
@@ -156,8 +159,8 @@ async fn ask_leader(context: &Context, overview: &Overview) -> Option<NodeStatus
     raw::status(&context.client(), &leader.address).await.ok()
 }
 
-/// The members that do not answer the leader, those that do not catch up, and a store that is
-/// nearly full.
+/// Collects warnings about members that do not respond to the leader or lag behind it, and about a
+/// nearly full store.
 async fn find_warnings(context: &Context, overview: &Overview, leader: NodeStatus) -> Vec<String> {
     let committed = overview.leader().map_or(0, |leader| leader.commit);
     let find_lagging = |leader: &NodeStatus| {
@@ -174,11 +177,12 @@ async fn find_warnings(context: &Context, overview: &Overview, leader: NodeStatu
             lagging = find_lagging(&leader);
         }
     }
-    warnings(&leader, lagging)
+    format_warnings(&leader, lagging)
 }
 
-/// `lagging` has the ids of members with the number of entries that they lack.
-fn warnings(leader: &NodeStatus, lagging: Vec<(u64, u64)>) -> Vec<String> {
+/// Formats the warnings of a health check. `lagging` has the id of each lagging member, with the
+/// number of entries that it lacks.
+fn format_warnings(leader: &NodeStatus, lagging: Vec<(u64, u64)>) -> Vec<String> {
     let mut warnings = Vec::new();
     for member in leader.members.iter().filter(|member| !leader.hears(member)) {
         warnings.push(format!("node {}: {}", member.id, member.silence()));
@@ -189,7 +193,7 @@ fn warnings(leader: &NodeStatus, lagging: Vec<(u64, u64)>) -> Vec<String> {
     warnings.extend(
         leader
             .state_warning()
-            .map(|it| advice::STORE.advise(it).to_string()),
+            .map(|problem| advice::STORE.advise(problem).to_string()),
     );
     warnings
 }
@@ -241,13 +245,13 @@ mod tests {
         leader.state_max = 10;
         let lagging = vec![(2, 7)];
         assert_eq!(
-            warnings(&leader, lagging),
+            format_warnings(&leader, lagging),
             [
                 "node 2 is 7 entries behind",
                 "the data takes 90 % of its size limit; for more space, raise --state-max of every node"
             ]
         );
         leader.state_bytes = 7;
-        assert!(warnings(&leader, Vec::new()).is_empty());
+        assert!(format_warnings(&leader, Vec::new()).is_empty());
     }
 }

@@ -1,4 +1,4 @@
-//! `leader`.
+//! The `leader` command: shows the leader, or transfers leadership.
 
 use clap::{Args, Subcommand};
 use raft_kv_client::raw::{Member, Overview};
@@ -65,20 +65,21 @@ async fn transfer(context: &mut Context, to: Option<u64>) -> Outcome {
     }
 }
 
-/// Prints the leader, if there is one.
+/// Prints the id and address of the leader. `overview` must have a leader.
 fn print(context: &mut Context, overview: &Overview) -> Outcome {
-    let Some(leader) = overview.leader() else {
-        return Ok(());
-    };
+    let leader = overview
+        .leader()
+        .expect("the caller has waited for a leader");
 
     let id = leader.id;
     let term = leader.term;
     let known = leader.members.iter().find(|member| member.id == id);
     // A leader that was just removed is not in its own membership.
     let asked = overview.members.iter().find(|member| member.id == Some(id));
-    let address = known.map(|member| &member.address);
-    let address = address.or(asked.map(|member| &member.address));
-    let address = address.map_or("", String::as_str);
+    let address = known
+        .map(|member| &member.address)
+        .or(asked.map(|member| &member.address))
+        .map_or("", String::as_str);
 
     let json = json!({ "id": id, "address": address, "term": term });
     Ok(context.output.result(format!("{id} {address}"), &json)?)
@@ -93,13 +94,14 @@ pub(super) async fn wait_for_leader(context: &Context) -> Result<Overview, Failu
             return Ok(overview);
         }
 
-        // An attempt that the deadline has interrupted says less about the members.
+        // Report the previous attempt, if any: one that the deadline cut short says less about the
+        // members.
         if Instant::now() >= context.deadline {
             return Err(no_leader(&earlier.unwrap_or(overview)));
         }
 
         let is_late = Instant::now() + RETRY_INTERVAL >= context.deadline;
-        // If the cluster refuses this client, waiting longer does not help.
+        // If the cluster rejects this client, waiting longer does not help.
         if is_late || context.client().reason_to_stop().is_some() {
             return Err(no_leader(&overview));
         }
@@ -114,9 +116,12 @@ fn no_leader(overview: &Overview) -> Failure {
         return no_answer(overview);
     }
 
-    let answers = overview.members.iter();
-    let answers = answers.map(|member| format!("{}: {}", member.address, answer(member)));
-    let answers = answers.collect::<Vec<_>>().join("; ");
+    let answers = overview
+        .members
+        .iter()
+        .map(|member| format!("{}: {}", member.address, answer(member)))
+        .collect::<Vec<_>>()
+        .join("; ");
     let hint = if overview.forming().next().is_some() && overview.voters().is_none() {
         FORMING_HINT
     } else {
@@ -126,7 +131,7 @@ fn no_leader(overview: &Overview) -> Failure {
     Failure::new(Exit::Unavailable, message).hint(hint)
 }
 
-/// What a member answered: its role, and its error if it has one.
+/// Describes a member for an error message: its role and problems, or why it has no status.
 fn answer(member: &Member) -> String {
     match &member.status {
         Err(answer) => answer.to_string(),

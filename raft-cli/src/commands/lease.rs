@@ -1,4 +1,4 @@
-//! `lease`, and the leases of writes with `--ttl`.
+//! The `lease` command, and the leases that `put` and `txn` grant for `--ttl`.
 
 use std::time::Duration;
 
@@ -86,7 +86,8 @@ async fn keep_alive(context: &mut Context, id: LeaseId, repeat: bool) -> Outcome
         return print_renewal(context, id, ttl);
     }
 
-    // Renew in a task. Printing waits while nobody reads the output, and the lease could end.
+    // Renew in a separate task: printing blocks while nobody reads the output, and the lease could
+    // expire meanwhile.
     let (renewed, mut renewals) = watch::channel(ttl);
     let mut task = JoinSet::new();
     task.spawn(renew_until_ended(
@@ -115,8 +116,8 @@ fn print_renewal(context: &mut Context, id: LeaseId, ttl: Duration) -> Outcome {
     Ok(output.flush()?)
 }
 
-/// Renews a lease until it ends. The first renewal has succeeded, so an outage is probably short:
-/// try again until the lease ends.
+/// Renews a lease until it expires or is revoked. Retries during an outage, which is probably
+/// short, because the first renewal has succeeded.
 async fn renew_until_ended(
     client: Client,
     timeout: Duration,
@@ -125,10 +126,11 @@ async fn renew_until_ended(
 ) -> Failure {
     loop {
         let ttl = *renewed.borrow();
-        // The next renewal may be days away, and the lease ends with its cluster.
+        // Wake up early if the client stops: the next renewal may be days away, and the lease does
+        // not outlive its cluster.
         let _ = tokio::time::timeout(ttl / 3, client.stopped()).await;
 
-        // A request that hangs must leave time for another one before the lease ends.
+        // A request that hangs must leave time for another one before the lease expires.
         let client = client.timeout(timeout.min(ttl / 3));
         let ttl = loop {
             match client.keep_alive(id).await {
@@ -153,8 +155,7 @@ fn renewal_failed(id: LeaseId, error: LeaseError) -> Failure {
 }
 
 async fn revoke(context: &mut Context, id: LeaseId) -> Outcome {
-    let revoked = context.client().revoke(id).await;
-    let revoked = revoked.map_err(|error| {
+    let revoked = context.client().revoke(id).await.map_err(|error| {
         if is_no_such_lease(&error) {
             not_found(id)
         } else {
@@ -195,8 +196,10 @@ async fn list(context: &mut Context) -> Outcome {
     let leases = context.client().leases().await?;
     let output = &mut context.output;
     if output.is_json() {
-        let leases = leases.iter().map(|(id, ttl)| lease_json(*id, *ttl));
-        let leases: Vec<Value> = leases.collect();
+        let leases: Vec<Value> = leases
+            .iter()
+            .map(|(id, ttl)| lease_json(*id, *ttl))
+            .collect();
         output.json(&json!({ "leases": leases }))?;
         return Ok(());
     }
@@ -222,7 +225,9 @@ pub(super) async fn grant_for_write(context: &Context, ttl: Duration) -> Result<
 pub(super) async fn write_failed(context: &Context, lease: Option<Lease>, error: &WriteError) {
     match lease {
         // The write may still be applied, and then it needs its lease.
-        Some(lease) if error.maybe_applied() => drop(lease.into_id()),
+        Some(lease) if error.maybe_applied() => {
+            let _ = lease.into_id();
+        }
         Some(lease) => revoke_unused(context, lease).await,
         None => {}
     }

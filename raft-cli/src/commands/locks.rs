@@ -1,7 +1,7 @@
-//! `locks`: lists locks and elections, with their holders and queues.
+//! The `locks` command: lists locks and elections, with their holders and queues.
 //!
-//! The store does not know locks. A lock shows itself by a key `NAME/LEASE` that is bound to the
-//! lease in its name. All keys under `NAME/` are then its queue, the oldest first.
+//! The store has no concept of locks. A lock is recognized by a key `NAME/LEASE` that is bound to
+//! the lease in its name. All keys under `NAME/` are then its queue, the oldest first.
 
 use std::collections::BTreeSet;
 use std::ffi::{OsStr, OsString};
@@ -20,9 +20,9 @@ use crate::failure::{Failure, Outcome};
 use crate::output::{DisplayKey, bytes_json, note, shortened_to, table};
 use crate::values::{format_lease_id, name};
 
-/// The most queues that are read at the same time.
+/// The maximum number of lock queues that are read at the same time.
 const READS_MAX: usize = 256;
-/// The most clients of one lock that are listed. The others are only counted.
+/// The maximum number of clients of one lock that are listed. The others are only counted.
 const QUEUE_SHOWN_MAX: usize = 1000;
 /// The most bytes of a value in the table. That is enough for a long host name, a user and a time.
 const VALUE_SHOWN_BYTES: usize = 150;
@@ -54,21 +54,21 @@ pub(crate) struct LocksArgs {
     all: bool,
 }
 
-/// A lock that is held.
+/// The holders of a lock, and the clients that wait for it.
 struct Queue {
     name: Bytes,
-    /// The most clients that may hold it at the same time.
+    /// The maximum number of clients that may hold the lock at the same time.
     limit: usize,
-    /// There is at least one.
+    /// The keys of the clients that hold the lock. Never empty.
     holders: Vec<KeyValue>,
-    /// The first of the waiting clients.
+    /// The keys of the waiting clients, oldest first. A long queue is truncated.
     waiting: Vec<KeyValue>,
     /// The number of all waiting clients.
     waiting_count: u64,
 }
 
 impl Queue {
-    /// Whether any of its keys is that of a client of this lock.
+    /// Whether any key in the queue belongs to a client of the lock, and is not an unrelated key.
     fn has_client(&self) -> bool {
         let mut keys = self.holders.iter().chain(&self.waiting);
         keys.any(|kv| lock_queue::name(kv) == Some(&self.name))
@@ -109,7 +109,8 @@ pub(super) async fn locks(context: &mut Context, args: LocksArgs) -> Outcome {
     Ok(())
 }
 
-/// Explains a queue without clients. Usually, the user has named a folder instead of a lock.
+/// Prints a note about a queue that has only unrelated keys. Usually, the user has named a folder
+/// instead of a lock.
 fn note_other_keys(name: &OsStr, queue: &Queue) {
     let name = quote(name);
     let count = counted(
@@ -128,8 +129,8 @@ fn suggest_prefix(name: &OsStr) {
     note(format_args!("NAME is one lock; for several, use {prefix}"));
 }
 
-/// The names of the locks that start with a prefix. Each page is from the newest revision, like
-/// each queue, so a compaction does not disturb the search.
+/// Finds the locks whose names start with `prefix`. Each page is read at the newest revision, so a
+/// compaction does not disturb the search.
 async fn find_names(client: &Client, prefix: Bytes) -> Result<BTreeSet<Bytes>, Failure> {
     let mut names = BTreeSet::new();
     let mut unread = KeyRange::Prefix(prefix.clone());
@@ -140,9 +141,12 @@ async fn find_names(client: &Client, prefix: Bytes) -> Result<BTreeSet<Bytes>, F
             .keys_only()
             .first_page()
             .await?;
-        let found = page.kvs.iter().filter_map(lock_queue::name);
         // The keys of the lock `jobs` start with `jobs/`, but its name does not.
-        let found = found.filter(|name| name.starts_with(&prefix));
+        let found = page
+            .kvs
+            .iter()
+            .filter_map(lock_queue::name)
+            .filter(|name| name.starts_with(&prefix));
         names.extend(found.map(Bytes::copy_from_slice));
 
         match page.kvs.last() {
@@ -230,8 +234,9 @@ mod tests {
     #[tokio::test]
     async fn a_compaction_between_two_pages_hides_no_lock() {
         let cluster = FakeCluster::start(1).await;
-        let client = Client::connect(cluster.endpoints(), Options::default()).unwrap();
-        let client = client.timeout(Duration::from_secs(60));
+        let client = Client::connect(cluster.endpoints(), Options::default())
+            .unwrap()
+            .timeout(Duration::from_secs(60));
         for number in 0..300 {
             client.put(format!("{number:04000}"), "").await.unwrap();
         }

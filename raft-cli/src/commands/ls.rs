@@ -1,4 +1,4 @@
-//! `ls`.
+//! The `ls` command: lists keys without their values.
 
 use std::ffi::OsString;
 

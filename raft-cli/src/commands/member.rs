@@ -1,4 +1,4 @@
-//! `member`.
+//! The `member` command: lists the members, and changes the membership.
 
 use std::cmp::Reverse;
 use std::time::Duration;
@@ -87,12 +87,12 @@ pub(crate) enum MemberCommand {
     },
     /// Add and remove members until the voters match a list
     ///
-    /// This is for deployment tools, such as the Helm chart. It first adds the missing voters, which
-    /// need not run yet. When all listed nodes vote, it removes the other voters. Other learners and
-    /// standbys stay, and no address changes.
+    /// This is for deployment tools, such as the Helm chart. It first adds the missing voters,
+    /// which need not run yet. When all listed nodes vote, it removes the other voters. Other
+    /// learners and standbys stay, and no address changes.
     SetVoters {
         /// All voters, as in `raft-kv serve --cluster`
-        #[arg(value_name = "ID=HOST:PORT,…", value_delimiter = ',', required = true, value_parser = voter)]
+        #[arg(value_name = "ID=HOST:PORT,…", value_delimiter = ',', required = true, value_parser = parse_voter)]
         voters: Vec<(u64, String)>,
     },
     /// Pause automatic replacements, readmissions and leadership transfers by priority
@@ -109,7 +109,8 @@ pub(crate) enum MemberCommand {
         id: u64,
         /// New address at which the other members reach the node, HOST:PORT
         address: String,
-        /// Change the address even if the member does not respond there, or still runs at the old one
+        /// Change the address even if the member does not respond there, or still runs at the old
+        /// one
         #[arg(long)]
         force: bool,
     },
@@ -202,11 +203,11 @@ async fn list(context: &mut Context, changed: Option<bool>) -> Outcome {
     print(context, changed, &members)?;
 
     let unstarted = members.iter().filter(|member| member.incarnation.is_none());
-    let advice = unstarted.map(|it| {
+    let advice = unstarted.map(|member| {
         format!(
             "node {}: {}",
-            it.id,
-            in_words(&overview, overview.unstarted(it))
+            member.id,
+            in_words(&overview, overview.unstarted(member))
         )
     });
     let replacements = replacements(&overview);
@@ -226,7 +227,7 @@ fn print_notes(context: &mut Context, notes: impl IntoIterator<Item = String>) -
 }
 
 /// Parses `ID=HOST:PORT`.
-fn voter(text: &str) -> Result<(u64, String), &'static str> {
+fn parse_voter(text: &str) -> Result<(u64, String), &'static str> {
     let parsed = text.split_once('=').and_then(|(id, address)| {
         let id = id.parse().ok().filter(|id| *id > 0)?;
         Some((id, address.to_owned()))
@@ -240,11 +241,16 @@ async fn set_voters(context: &mut Context, voters: &[(u64, String)]) -> Outcome 
     let mut members: Vec<MemberInfo> = member_infos(members);
     members.sort_by_key(|member| Reverse(member.id));
 
-    let votes = |it: &MemberInfo| matches!(it.kind, MemberKind::Voter | MemberKind::Promotable);
-    let is_listed = |it: &MemberInfo| voters.iter().any(|(id, _)| *id == it.id);
-    // Otherwise, a list for another cluster would take this one apart.
-    let is_same = |it: &MemberInfo| voters.contains(&(it.id, it.address.clone()));
-    if !members.iter().any(|it| votes(it) && is_same(it)) {
+    let votes =
+        |member: &MemberInfo| matches!(member.kind, MemberKind::Voter | MemberKind::Promotable);
+    let is_listed = |member: &MemberInfo| voters.iter().any(|(id, _)| *id == member.id);
+    // Require one voter in common, so that a list meant for another cluster cannot dismantle this
+    // one.
+    let is_same = |member: &MemberInfo| voters.contains(&(member.id, member.address.clone()));
+    if !members
+        .iter()
+        .any(|member| votes(member) && is_same(member))
+    {
         let message = "the list has none of the present voters with its address";
         return Err(Failure::usage(message).hint("see `raft-cli member list`"));
     }
@@ -267,7 +273,10 @@ async fn set_voters(context: &mut Context, voters: &[(u64, String)]) -> Outcome 
         changed |= change(context, next).await?.0;
     }
 
-    for member in members.iter().filter(|it| votes(it) && !is_listed(it)) {
+    for member in members
+        .iter()
+        .filter(|member| votes(member) && !is_listed(member))
+    {
         if member.kind == MemberKind::Voter {
             waiting_for(
                 "the new voters to catch up",
@@ -280,12 +289,13 @@ async fn set_voters(context: &mut Context, voters: &[(u64, String)]) -> Outcome 
     list(context, Some(changed)).await
 }
 
-/// Otherwise, a removal would leave fewer voters than the list has.
+/// Waits until all listed nodes are voters, so that a removal cannot leave fewer voters than the
+/// list has.
 async fn wait_until_all_vote(context: &Context, voters: &[(u64, String)]) -> Outcome {
     loop {
         let overview = wait_for_leader(context).await?;
         let members = overview.leader().map_or(&[][..], |leader| &leader.members);
-        let votes = |id: u64| members.iter().any(|it| it.id == id && it.voter);
+        let votes = |id: u64| members.iter().any(|member| member.id == id && member.voter);
         let Some((id, _)) = voters.iter().find(|(id, _)| !votes(*id)) else {
             return Ok(());
         };
@@ -304,7 +314,7 @@ async fn pause(context: &mut Context, time: Duration) -> Outcome {
     list(context, Some(changed)).await
 }
 
-/// Changes the membership. Returns whether it was different before, and the new members.
+/// Changes the membership. Returns whether anything changed, and the new members.
 async fn change(
     context: &Context,
     change: MemberChange,
@@ -333,8 +343,10 @@ async fn wait_for_start(
             members = member_infos(&leader.members);
         }
 
-        let advice = members.iter().find(is_awaited);
-        let advice = advice.map(|member| in_words(&overview, overview.unstarted(member)));
+        let advice = members
+            .iter()
+            .find(is_awaited)
+            .map(|member| in_words(&overview, overview.unstarted(member)));
         if advice.is_none() || Instant::now() + RETRY_INTERVAL >= until {
             return (members, advice);
         }
@@ -343,7 +355,7 @@ async fn wait_for_start(
 }
 
 /// Waits until a member votes, then prints the members. If that takes too long, the command fails.
-/// Otherwise somebody could stop another voter now, and lose the majority.
+/// Otherwise the operator could stop another voter now, and lose the majority.
 async fn wait_for_promotion(
     context: &mut Context,
     id: u64,
@@ -362,12 +374,12 @@ async fn wait_for_promotion(
         let overview = overview(context).await;
         if let Some(leader) = overview.leader() {
             members = member_infos(&leader.members);
-            // Only these two can know why the member does not catch up.
+            // Only the member and the leader can know why it does not catch up.
             errors = errors_of(&overview, [id, leader.id]);
         }
     }
 
-    // Printed in any case, because the membership may have changed.
+    // Print the members even after a timeout, because the membership may have changed.
     print(context, Some(changed), &members)?;
     if votes(&members) {
         return Ok(());
@@ -379,7 +391,7 @@ async fn wait_for_promotion(
     ))
 }
 
-/// The errors that these nodes report, in parentheses. Empty if there are none.
+/// Formats the problems that `nodes` report, in parentheses. Empty if there are none.
 fn errors_of(overview: &Overview, nodes: [u64; 2]) -> String {
     let members = overview.members.iter();
     let errors: Vec<String> = members
@@ -415,7 +427,7 @@ fn print(context: &mut Context, changed: Option<bool>, members: &[MemberInfo]) -
                 "standby": member.kind == MemberKind::Standby,
                 "priority": member.priority,
                 "started": member.incarnation.is_some(),
-                // As text, because many programs read numbers of this size inexactly.
+                // The incarnation is a string, because many JSON parsers round 64-bit numbers.
                 "incarnation": format!("{:016x}", member.incarnation.unwrap_or(0)),
             })
         };

@@ -1,5 +1,5 @@
-//! The commands, one file each. A file has the arguments with their help, the request, and the
-//! output.
+//! The subcommands of raft-cli, one module each. A module has the command's arguments with their
+//! help text, its requests and its output.
 
 mod access;
 mod backup_directory;
@@ -82,8 +82,8 @@ pub(crate) enum ShellCommand {
 }
 
 impl ShellCommand {
-    /// Whether the command runs until it is interrupted or its output is closed. Neither is an
-    /// error then.
+    /// Whether the command runs until it is interrupted or its output is closed. Neither is then an
+    /// error.
     pub(crate) fn is_endless(&self) -> bool {
         match self {
             ShellCommand::Status(args) => args.watch,
@@ -114,7 +114,8 @@ impl ShellCommand {
         }
     }
 
-    /// What is lost if nobody reads the output. None if the reader only misses what it does not want.
+    /// Describes what the user loses if standard output is closed early. None if a closed output is
+    /// harmless.
     fn loss_without_reader(&self) -> Option<&'static str> {
         match self {
             ShellCommand::Lease(LeaseCommand::KeepAlive { repeat: true, .. }) => {
@@ -139,12 +140,14 @@ impl ShellCommand {
         }
     }
 
+    /// Executes the command. A command that runs until it is interrupted also ends when standard
+    /// output is closed.
     async fn execute_while_read(self, context: &mut Context) -> Outcome {
         if !self.is_endless() {
             return self.execute(context).await;
         }
         tokio::select! {
-            // If both are ready, the result of the command counts.
+            // If the command ends just as the output closes, the command's result wins.
             biased;
             outcome = self.execute(context) => outcome,
             () = reader_gone() => Err(io::Error::from(io::ErrorKind::BrokenPipe).into()),
@@ -179,7 +182,7 @@ impl ShellCommand {
             ShellCommand::User(command) => user::user(context, command).await,
             ShellCommand::Role(command) => role::role(context, command).await,
             ShellCommand::Access(command) => access::access(context, command).await,
-            // The other futures are much smaller.
+            // Boxed, because this future is much larger than those of the other commands.
             ShellCommand::Bench(args) => Box::pin(bench::bench(context, args)).await,
         }
     }

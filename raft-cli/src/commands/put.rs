@@ -1,4 +1,4 @@
-//! `put`.
+//! The `put` command: sets a key, optionally with conditions or a lease.
 
 use std::ffi::OsString;
 use std::time::Duration;
@@ -89,7 +89,7 @@ pub(super) async fn put(context: &mut Context, args: PutArgs) -> Outcome {
         put = put.previous();
     }
 
-    // Granted only now, so that an unreadable value leaves no lease behind.
+    // Grant the lease last, so that an unreadable value leaves no lease behind.
     let lease = match args.ttl {
         Some(ttl) => Some(grant_for_write(context, ttl).await?),
         None => None,

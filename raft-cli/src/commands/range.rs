@@ -1,4 +1,4 @@
-//! `range`.
+//! The `range` command, and the listing of keys that `get`, `ls` and `delete --dry-run` share.
 
 use std::ffi::OsString;
 
@@ -63,7 +63,7 @@ pub(super) struct ListOptions {
 }
 
 impl ListOptions {
-    /// Lists keys without their values.
+    /// The options for listing keys without their values.
     pub(super) fn keys() -> ListOptions {
         ListOptions {
             keys_only: true,
@@ -71,7 +71,7 @@ impl ListOptions {
         }
     }
 
-    /// Whether an option applies only to a list.
+    /// Whether an option is set that applies only to lists of keys.
     pub(super) fn asks_for_list(&self) -> bool {
         self.limit.is_some() || self.keys_only || self.count || self.reverse
     }
@@ -129,14 +129,14 @@ pub(super) async fn list(
     Ok(0)
 }
 
-/// Prints a range, and returns the number of its keys. One reply may not have space for all.
+/// Prints a range, and returns the number of its keys. A large range is read in several pages.
 async fn print_parts(
     context: &mut Context,
     keys: KeyRange,
     options: &ListOptions,
 ) -> Result<u64, Failure> {
     let (mut part, mut rest) = request(context, options, keys).first_page().await?;
-    // The first part has the number of all keys.
+    // The first page has the number of all keys.
     let count = part.count;
     let revision = part.header.revision;
 
@@ -167,7 +167,7 @@ async fn print_parts(
 }
 
 fn request(context: &Context, options: &ListOptions, keys: KeyRange) -> Range {
-    // Each part gets the full time, because the output may go to a slow reader such as a pager.
+    // Each page gets the full timeout, because the output may go to a slow reader such as a pager.
     let client = context.patient_client();
     let mut range = client.range(keys).limit(options.limit.unwrap_or(0));
     if let Some(revision) = options.rev {

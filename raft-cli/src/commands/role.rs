@@ -1,10 +1,10 @@
-//! `role`.
+//! The `role` command: manages the roles in the access document.
 
 use clap::Subcommand;
 use raft_kv_client::api::{Access, KeyGrant, Role};
 use serde_json::{Value, json};
 
-use super::access::{allow, deny, format_grants, format_limit, grant, read, update};
+use super::access::{allow, deny, format_grants, format_quota, grant_parser, read, update};
 use crate::context::Context;
 use crate::failure::{Exit, Failure, Outcome};
 use crate::output::table;
@@ -21,7 +21,7 @@ pub(crate) enum RoleCommand {
         /// Name of the role: letters, digits and -_.@:/+=
         name: String,
         /// Permission to grant: r:, w: or rw: followed by a key, or by a prefix and *
-        #[arg(long, value_name = "GRANT", value_parser = grant())]
+        #[arg(long, value_name = "GRANT", value_parser = grant_parser())]
         allow: Vec<KeyGrant>,
     },
     /// Grant permissions to a role
@@ -29,7 +29,7 @@ pub(crate) enum RoleCommand {
         /// Name of the role
         name: String,
         /// Permissions, such as 'rw:/app/*'
-        #[arg(value_name = "GRANT", required = true, value_parser = grant())]
+        #[arg(value_name = "GRANT", required = true, value_parser = grant_parser())]
         grants: Vec<KeyGrant>,
     },
     /// Revoke permissions from a role
@@ -37,7 +37,7 @@ pub(crate) enum RoleCommand {
         /// Name of the role
         name: String,
         /// Permissions, such as 'rw:/app/*'
-        #[arg(value_name = "GRANT", required = true, value_parser = grant())]
+        #[arg(value_name = "GRANT", required = true, value_parser = grant_parser())]
         grants: Vec<KeyGrant>,
     },
     /// Set or remove the storage quota of each user with the role
@@ -62,7 +62,7 @@ pub(crate) enum RoleCommand {
 pub(super) async fn role(context: &mut Context, command: RoleCommand) -> Outcome {
     match command {
         RoleCommand::Add { name, allow: more } => {
-            // `update` repeats this if somebody else has changed the document meanwhile.
+            // This closure runs again if another client changes the document meanwhile.
             let change = |access: &mut Access| {
                 if access.roles.contains_key(&name) {
                     let message = format!("role {name} already exists");
@@ -71,7 +71,7 @@ pub(super) async fn role(context: &mut Context, command: RoleCommand) -> Outcome
                 }
 
                 let mut role = Role::default();
-                // This merges grants for the same keys.
+                // Grants for the same keys are merged.
                 allow(&mut role.grants, &more);
                 access.roles.insert(name.clone(), role);
                 Ok(format!("added role {name}"))
@@ -103,7 +103,7 @@ pub(super) async fn role(context: &mut Context, command: RoleCommand) -> Outcome
         RoleCommand::Remove { name } => {
             let change = |access: &mut Access| {
                 find(access, &name)?;
-                // The store refuses a document in which a user has a missing role.
+                // The store rejects a document in which a user has a missing role.
                 let mut users = access.users.iter();
                 if let Some((user, _)) = users.find(|(_, user)| user.roles.contains(&name)) {
                     let message = format!("user {user} has the role {name}");
@@ -140,11 +140,12 @@ async fn list(context: &mut Context) -> Outcome {
         return Ok(());
     }
 
-    let rows = roles.map(|(name, role)| {
-        let limit = format_limit(role.data_percent);
-        vec![name.clone(), format_grants(&role.grants), limit]
-    });
-    let rows: Vec<Vec<String>> = rows.collect();
+    let rows: Vec<Vec<String>> = roles
+        .map(|(name, role)| {
+            let limit = format_quota(role.data_percent);
+            vec![name.clone(), format_grants(&role.grants), limit]
+        })
+        .collect();
     output.text(table(&["NAME", "GRANTS", "LIMIT"], &[], &rows))?;
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! `snapshot`: backups of the whole cluster.
+//! The `snapshot` command: saves and verifies backups of the whole cluster.
 
 use std::ffi::OsString;
 use std::io::{IsTerminal, Write};
@@ -71,7 +71,7 @@ pub(crate) enum SnapshotCommand {
     },
 }
 
-/// How much of a backup was verified, with what that has shown.
+/// How much of a backup was verified, with the facts that the verification found.
 enum Verified {
     Content(Summary),
     Checksums(SnapshotFile),
@@ -97,7 +97,8 @@ pub(super) async fn snapshot(context: &mut Context, command: SnapshotCommand) ->
         SnapshotCommand::Save { file, force, .. } => {
             let to_stdout = is_stdout(&file);
             match save(context, &file, force).await {
-                // Print nothing else there, because the reader expects only the backup.
+                // Print nothing else to standard output, because the reader expects only the
+                // backup.
                 Ok(_) if to_stdout => Ok(()),
                 Err(failure) if to_stdout => Err(failure.answered()),
                 saved => print(context, &saved?),
@@ -124,7 +125,7 @@ async fn save(context: &mut Context, file: &Path, force: bool) -> Result<Verifie
     let mut draft = BackupWriter::create(file, force)?;
     let caught = context.interrupt.catch();
 
-    // The time limit is for the first answer, and then for each part of the backup.
+    // The timeout applies to the first response, and then to each chunk of the backup.
     let client = context.client();
     let fetched = async {
         let mut stream = client.backup().await?;
@@ -184,7 +185,7 @@ async fn fetch(
     Ok(())
 }
 
-/// Shows how much has arrived. The total size is not known.
+/// A spinner that shows the bytes received. The total size of a backup is not known.
 fn progress_bar() -> ProgressBar {
     if !std::io::stderr().is_terminal() {
         return ProgressBar::hidden();
@@ -199,7 +200,7 @@ fn progress_bar() -> ProgressBar {
     bar
 }
 
-/// Runs work that waits for the disk or takes long.
+/// Runs disk I/O or slow work on a blocking thread.
 async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> Result<T, Failure> {
@@ -232,21 +233,21 @@ fn print(context: &mut Context, report: &Verified) -> Outcome {
         Verified::Nothing => ("nothing", None, None),
     };
 
-    let cluster = content.map(|it| it.cluster.to_string());
-    let state_hash = content.map(|it| format!("{:016x}", it.state_hash));
-    let checksum = file.map(|it| format!("{:08x}", it.checksum));
-    // Only the key-value store has these two.
-    let revision = content.and_then(|it| it.revision);
-    let keys = content.and_then(|it| it.keys);
+    let cluster = content.map(|summary| summary.cluster.to_string());
+    let state_hash = content.map(|summary| format!("{:016x}", summary.state_hash));
+    let checksum = file.map(|file| format!("{:08x}", file.checksum));
+    // Only a backup of the key-value store has a revision and a number of keys.
+    let revision = content.and_then(|summary| summary.revision);
+    let keys = content.and_then(|summary| summary.keys);
 
     if context.output.is_json() {
         context.output.json(&json!({
             "cluster": cluster,
-            "index": file.map(|it| it.last.index.0),
-            "term": file.map(|it| it.last.term.0),
+            "index": file.map(|file| file.last.index.0),
+            "term": file.map(|file| file.last.term.0),
             "revision": revision,
             "keys": keys,
-            "bytes": file.map(|it| it.bytes),
+            "bytes": file.map(|file| file.bytes),
             "checksum": checksum,
             "state_hash": state_hash,
             "verified": verified,
@@ -256,10 +257,10 @@ fn print(context: &mut Context, report: &Verified) -> Outcome {
 
     let lines = [
         ("cluster", cluster),
-        ("last entry", file.map(|it| it.last.to_string())),
+        ("last entry", file.map(|file| file.last.to_string())),
         ("revision", revision.map(|revision| revision.to_string())),
         ("keys", keys.map(|keys| keys.to_string())),
-        ("bytes", file.map(|it| it.bytes.to_string())),
+        ("bytes", file.map(|file| file.bytes.to_string())),
         ("checksum", checksum),
         ("state hash", state_hash),
     ];

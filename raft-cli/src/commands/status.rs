@@ -1,4 +1,4 @@
-//! `status`, and the requests for the members' status that other commands share.
+//! The `status` command, and the requests for the members' status that other commands share.
 
 use std::time::Duration;
 
@@ -20,7 +20,7 @@ const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 pub(super) const SPLIT_BRAIN_HINT: &str = "check --endpoints; if they are right, stop the outdated nodes \
     and keep their data: see \"Split brain\" in docs/operations/recovery.md";
 
-/// Width of the output without `--wide`. Every terminal has room for it.
+/// Width of the output without `--wide`. Every terminal is at least this wide.
 const WIDTH: usize = 80;
 /// The columns without `--wide`.
 const NARROW_COLUMNS: [Column; 6] = [
@@ -79,7 +79,7 @@ pub(super) async fn status(context: &mut Context, args: &StatusArgs) -> Outcome 
         }
 
         if !args.watch {
-            // One answer is enough, because it shows what is wrong with the others.
+            // One member's status is enough, because it shows what is wrong with the others.
             let any_answer = overview.members.iter().any(|member| member.status.is_ok());
             if !any_answer {
                 return Err(no_answer(&overview).answered());
@@ -92,7 +92,7 @@ pub(super) async fn status(context: &mut Context, args: &StatusArgs) -> Outcome 
         }
         output.flush()?;
 
-        // Waiting for this cluster is of no use any more.
+        // Stop refreshing if the client has given up on this cluster for good.
         if let Some(cause) = context.client().reason_to_stop() {
             return Err(Failure::unavailable(&cause.into()).answered());
         }
@@ -116,7 +116,7 @@ pub(super) async fn overview_until(context: &Context, deadline: Instant) -> Over
     raw::overview_of_live_nodes(&client, context.status_timeout()).await
 }
 
-/// The advice that suits the program of these nodes.
+/// Chooses the advice for these nodes: for the key-value store, or for any application.
 pub(super) fn advisor(overview: &Overview) -> Advisor {
     if overview.is_store() {
         advice::STORE
@@ -125,17 +125,19 @@ pub(super) fn advisor(overview: &Overview) -> Advisor {
     }
 }
 
-/// A problem of this cluster, with advice.
+/// Formats a problem of the cluster, with advice on how to fix it.
 pub(super) fn in_words(overview: &Overview, problem: Problem) -> String {
     advisor(overview).advise(problem).to_string()
 }
 
-/// What the leader says about replacements by standbys, a line each.
+/// The leader's notes on the replacement of voters by standbys, one line each.
 pub(super) fn replacements(overview: &Overview) -> impl Iterator<Item = String> {
-    overview.replacements().map(|it| in_words(overview, it))
+    overview
+        .replacements()
+        .map(|problem| in_words(overview, problem))
 }
 
-/// The failure if no member has answered.
+/// The failure of a command to which no member has responded.
 pub(super) fn no_answer(overview: &Overview) -> Failure {
     let members = overview.members.iter();
     let answers = members.filter_map(|member| member.status.as_ref().err());
@@ -166,7 +168,7 @@ fn overview_json(overview: &Overview) -> Value {
     })
 }
 
-/// A table of the members, and the problems below it. Unless `wide`, it fits [`WIDTH`].
+/// Renders the table of members, with the problems below it. Unless `wide`, it fits [`WIDTH`].
 fn render(overview: &Overview, wide: bool, options: &ClusterOptions) -> String {
     let columns = if wide {
         &Column::ALL[..]
@@ -200,10 +202,10 @@ fn render(overview: &Overview, wide: bool, options: &ClusterOptions) -> String {
     text
 }
 
-/// How many keys there are, and how full the store is. None if the nodes have no keys to count, or
-/// do not tell this user the size.
+/// Formats how many keys there are, and how full the store is. None if the nodes have no keys to
+/// count, or do not tell this user the size.
 fn usage(overview: &Overview) -> Option<String> {
-    // The limit of the leader is in force.
+    // Prefer the leader's status, because the leader's storage quota is the one in force.
     let members = overview.members.iter();
     let answers = members.filter_map(|member| member.status.as_ref().ok());
     let newest = answers.max_by_key(|status| status.applied);
@@ -227,9 +229,10 @@ fn usage(overview: &Overview) -> Option<String> {
 
 /// Shortens addresses to the width that the other columns leave.
 fn shorten_addresses(rows: &mut [Vec<String>]) {
-    let Some(column) = NARROW_COLUMNS.iter().position(|it| *it == Column::Address) else {
-        return;
-    };
+    let column = NARROW_COLUMNS
+        .iter()
+        .position(|column| *column == Column::Address)
+        .expect("the narrow table has an address column");
 
     let widths = column_widths(&NARROW_COLUMNS.map(Column::heading), rows);
     let total = widths.iter().sum::<usize>() + 2 * (widths.len() - 1);
@@ -247,8 +250,10 @@ fn shorten(address: &str, width: usize) -> String {
         return address.to_owned();
     }
 
-    let port = address.rfind(':').and_then(|colon| address.get(colon..));
-    let port = port.unwrap_or_default();
+    let port = address
+        .rfind(':')
+        .and_then(|colon| address.get(colon..))
+        .unwrap_or_default();
     // One column is for the `…`.
     let host_width = width.saturating_sub(port.chars().count() + 1);
     let host: String = address.chars().take(host_width).collect();

@@ -1,4 +1,4 @@
-//! `user`.
+//! The `user` command: manages the users in the access document, and their tokens.
 
 use std::collections::BTreeMap;
 use std::time::UNIX_EPOCH;
@@ -9,7 +9,9 @@ use raft_kv_api::{Access, AccessToken, KeyGrant, User, bytes_text, expires_in};
 use raft_kv_client::access::{ADMIN, ROOT, Token};
 use serde_json::{Value, json};
 
-use super::access::{allow, deny, format_grants, format_limit, grant, read, replace, update};
+use super::access::{
+    allow, deny, format_grants, format_quota, grant_parser, read, replace, update,
+};
 use crate::context::Context;
 use crate::failure::{Exit, Failure, Outcome};
 use crate::output::table;
@@ -34,16 +36,16 @@ pub(crate) enum UserCommand {
         /// and -
         name: String,
         /// Permission to grant, such as 'rw:/app/*'
-        #[arg(long, value_name = "GRANT", value_parser = grant())]
+        #[arg(long, value_name = "GRANT", value_parser = grant_parser())]
         allow: Vec<KeyGrant>,
         /// Role of the user
         #[arg(long, value_name = "ROLE")]
         role: Vec<String>,
     },
     /// Grant permissions or roles to a user
-    Allow(Rights),
+    Allow(PermissionArgs),
     /// Revoke permissions or roles from a user
-    Deny(Rights),
+    Deny(PermissionArgs),
     /// Remove a user permanently; the name cannot be reused, because old certificates would match
     /// it
     #[command(visible_alias = "rm")]
@@ -80,11 +82,11 @@ pub(crate) enum UserCommand {
 
 /// Changes to a user's permissions.
 #[derive(Args, Debug)]
-pub(crate) struct Rights {
+pub(crate) struct PermissionArgs {
     /// Name of the user
     name: String,
     /// Permissions, such as 'rw:/app/*'
-    #[arg(value_name = "GRANT", required_unless_present = "role", value_parser = grant())]
+    #[arg(value_name = "GRANT", required_unless_present = "role", value_parser = grant_parser())]
     grants: Vec<KeyGrant>,
     /// Role of the user
     #[arg(long, value_name = "ROLE")]
@@ -150,7 +152,7 @@ pub(super) async fn user(context: &mut Context, command: UserCommand) -> Outcome
             name,
             revoke: Some(id),
             ..
-        } => revoke(context, &name, &id).await,
+        } => revoke_token(context, &name, &id).await,
         UserCommand::Token { name, days, .. } => create_token(context, &name, days).await,
         UserCommand::List => list(context).await,
     }
@@ -214,14 +216,14 @@ async fn create_token(context: &mut Context, name: &str, days: Option<u64>) -> O
 
     let change = |access: &mut Access| {
         let user = match name {
-            // It has no entry before its first token.
+            // The user `admin` has no entry before its first token.
             ADMIN => access.users.entry(name.to_owned()).or_default(),
             name => find(access, name)?,
         };
         user.tokens.push(known);
         Ok(())
     };
-    // Printed only after this, when the cluster knows the token.
+    // Print the token only after the cluster has stored its hash.
     replace(context, change).await?;
 
     let json = json!({
@@ -232,9 +234,9 @@ async fn create_token(context: &mut Context, name: &str, days: Option<u64>) -> O
     Ok(context.output.result(token.secret(), &json)?)
 }
 
-async fn revoke(context: &mut Context, name: &str, id: &str) -> Outcome {
+async fn revoke_token(context: &mut Context, name: &str, id: &str) -> Outcome {
     let change = |access: &mut Access| {
-        // `find` would refuse `admin`, which can have tokens too.
+        // `find_user` would reject `admin`, which can have tokens too.
         let missing = || not_found(format!("user {name} has no token {id}"));
         let tokens = &mut access.users.get_mut(name).ok_or_else(missing)?.tokens;
         let at = tokens.iter().position(|token| token.hash.id() == id);
@@ -246,7 +248,7 @@ async fn revoke(context: &mut Context, name: &str, id: &str) -> Outcome {
 
 async fn list(context: &mut Context) -> Outcome {
     let (reply, mut access) = read(context).await?;
-    // Without tokens, this user has no entry, but it always exists.
+    // Without tokens, `admin` has no entry, but it always exists.
     access.users.entry(ADMIN.to_owned()).or_default();
     let mut data: BTreeMap<String, u64> = reply.data_bytes.into_iter().collect();
 
@@ -282,12 +284,13 @@ async fn list(context: &mut Context) -> Outcome {
             grants,
             tokens(user, now),
             bytes_text(data.remove(name).unwrap_or(0)),
-            format_limit(access.data_percent(name)),
+            format_quota(access.data_percent(name)),
         ]
     });
     let mut rows: Vec<Vec<String>> = rows.collect();
 
-    // Removed users, and those that are not defined yet. Clients without TLS have no name.
+    // Add rows for data of users that were removed or are not defined yet. Clients without TLS have
+    // no user name.
     rows.extend(data.into_iter().map(|(name, bytes)| {
         let name = match name.as_str() {
             "" => "(no user)".to_owned(),
@@ -302,7 +305,7 @@ async fn list(context: &mut Context) -> Outcome {
     Ok(())
 }
 
-/// The number of valid tokens, and when the first of them ends.
+/// Formats the number of a user's valid tokens, and when the first of them expires.
 fn tokens(user: &User, now: u64) -> String {
     let ends = user.tokens.iter().map(|token| token.expires_seconds);
     let valid: Vec<Option<u64>> = ends.filter(|end| end.is_none_or(|end| now < end)).collect();

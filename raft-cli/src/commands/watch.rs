@@ -1,4 +1,5 @@
-//! `watch`. It runs until it is interrupted; --timeout applies to the start.
+//! The `watch` command: prints changes as they happen. It runs until it is interrupted; --timeout
+//! applies to the start.
 
 use std::ffi::OsString;
 use std::pin::pin;
@@ -20,11 +21,12 @@ use crate::output::{DisplayKey, add, bytes_json, kv_json, note, note_at_terminal
 use crate::review::TextChange;
 use crate::values::{ends_with_separator, key_range, note_no_match, revision};
 
-/// Limits on the time between two checks whether the cluster answers. Within them, it is --timeout.
+/// Bounds on the interval at which a watch checks that the cluster responds. Within them, the
+/// interval is --timeout.
 const CHECK_INTERVAL_MIN: Duration = Duration::from_secs(1);
 const CHECK_INTERVAL_MAX: Duration = Duration::from_secs(10);
 
-/// For `watch config ./reload`, which names a range of keys.
+/// The hint for a forgotten `--`: `watch config ./reload` names a range of keys.
 const COMMAND_HINT: &str = "to run a command, put -- before it";
 const INITIAL_HINT: &str = "run the same command again; it starts with the first key";
 
@@ -32,8 +34,8 @@ const INITIAL_HINT: &str = "run the same command again; it starts with the first
 ///
 /// Print one line per change: the revision, `put` or `delete`, the key and the value. No change is
 /// missed or repeated when nodes fail. If the changes have been compacted, exit with status 8.
-/// --timeout applies only to starting the watch. At a terminal, a text with several lines is shown as
-/// a unified diff.
+/// --timeout applies only to starting the watch. At a terminal, a text with several lines is shown
+/// as a unified diff.
 ///
 /// With COMMAND, run it for each change instead, one at a time. COMMAND gets the environment
 /// variables RAFT_WATCH_TYPE, RAFT_WATCH_KEY and RAFT_WATCH_REVISION. Its standard input has the
@@ -87,7 +89,8 @@ pub(crate) struct WatchArgs {
 }
 
 impl WatchArgs {
-    /// A key that starts with a hyphen can only come after `--`. No program has such a name.
+    /// Whether the first word after `--` is the key. A key that starts with a hyphen can only come
+    /// there, and no executable has such a name.
     fn is_key_in_command(&self) -> bool {
         let has_keys = self.key.is_some() || self.prefix.is_some() || self.all;
         let first = self.command.first();
@@ -98,7 +101,8 @@ impl WatchArgs {
         self.command.len() > usize::from(self.is_key_in_command())
     }
 
-    /// Adds to the failure of COMMAND how to watch from `start` on, for the `remaining` changes.
+    /// Adds a hint to the failure of COMMAND: the command line that resumes the watch with the
+    /// given start options, for the `remaining` changes.
     fn with_continuation(
         &self,
         failure: Failure,
@@ -115,7 +119,7 @@ impl WatchArgs {
             start += &format!(" --count {remaining}");
         }
         let mut words = vec![context.command_line("watch", keys, &start)];
-        // Such a key has the separator before it.
+        // If the key starts with a hyphen, the command line already has `--` before it.
         if !matches!(keys, KeyRange::Key(key) if key.starts_with(b"-")) {
             words.push("--".into());
         }
@@ -207,7 +211,7 @@ async fn follow(
     // Counts the changes of one revision, which may come in several updates.
     let mut done = 0;
     loop {
-        // A program that reads from a pipe must see each change at once.
+        // A process that reads from a pipe must see each change at once.
         context.output.flush()?;
         let update = outages.report_until(watch.next()).await?;
         let revision = update.revision;
@@ -308,7 +312,7 @@ async fn deliver(context: &mut Context, args: &WatchArgs, revision: u64, event: 
     if args.command.is_empty() {
         print_event(context, revision, event, args.prev)
     } else {
-        watch_command::run(context, &args.command, revision, event).await
+        watch_command::run_for_event(context, &args.command, revision, event).await
     }
 }
 
@@ -324,7 +328,8 @@ fn check_command(context: &Context, args: &WatchArgs) -> Outcome {
         return Ok(());
     };
 
-    // The lines of the shell may come from another program, which must not start programs here.
+    // The lines of the shell may come from another process, which must not be able to run commands
+    // here.
     if context.is_shell {
         return Err(Failure::usage(
             "the shell cannot run a command; run `raft-cli watch`",
@@ -335,7 +340,7 @@ fn check_command(context: &Context, args: &WatchArgs) -> Outcome {
             "a command does not get the previous value; leave out --prev",
         ));
     }
-    // The first change may come days later, when nobody sees the error.
+    // Check the executable now: the first change may come days later, when nobody sees the error.
     watch_command::check_exists(program)
 }
 
@@ -358,8 +363,8 @@ pub(super) fn print_event(
         return Ok(output.json(&event_json(revision, event, with_previous))?);
     }
 
-    let revision = revision.to_string();
-    let revision = revision.as_bytes();
+    let revision_text = revision.to_string();
+    let revision = revision_text.as_bytes();
     match (event, text_change(event)) {
         (Event::Deleted { previous }, _) => output.fields(&[revision, b"delete", &previous.key])?,
         (Event::Put { kv, .. }, Some(change)) if output.is_terminal() => {
@@ -406,7 +411,7 @@ fn event_json(revision: u64, event: &Event, with_previous: bool) -> Value {
     object
 }
 
-/// Reports on standard error when the cluster stops answering, and when it answers again. Without
+/// Reports on standard error when the cluster stops responding, and when it responds again. Without
 /// that, a cluster that is down looks like one in which nothing changes.
 pub(super) struct OutageReporter {
     client: Client,
@@ -436,7 +441,7 @@ impl OutageReporter {
                 self.client.confirm().await
             };
             let (done, outage) = tokio::select! {
-                // A change proves that the cluster answers, even if a check has failed at the same
+                // A change proves that the cluster responds, even if a check has failed at the same
                 // time.
                 biased;
                 next = &mut next => (Some(next), None),
@@ -446,7 +451,7 @@ impl OutageReporter {
                 },
             };
 
-            // Only changes are reported, and not each check.
+            // Report only when the cluster becomes reachable or unreachable, not after each check.
             let is_reachable = outage.is_none();
             if is_reachable != self.is_reachable {
                 self.is_reachable = is_reachable;

@@ -1,6 +1,7 @@
-//! `watch -- COMMAND`: runs a program for one change, or for a batch of them.
+//! `watch -- COMMAND`: runs the user's command for each change, or for each batch of changes.
 //!
-//! The value goes to its standard input, because a variable holds neither large nor binary values.
+//! The value goes to the command's standard input, because an environment variable holds neither
+//! large nor binary values.
 
 use std::env;
 use std::env::consts::EXE_EXTENSION;
@@ -20,10 +21,13 @@ use crate::failure::{Exit, Failure, Outcome};
 use crate::output::DisplayKey;
 use crate::system;
 
-/// Fails if there is no such program, or, for a plain name, none in the folders of PATH.
+/// Fails unless `program` is an executable file. A plain name is looked up in PATH.
 pub(super) fn check_exists(program: &OsStr) -> Outcome {
     let path = Path::new(program);
-    let is_executable = |path: &Path| path.metadata().is_ok_and(|it| system::is_executable(&it));
+    let is_executable = |path: &Path| {
+        path.metadata()
+            .is_ok_and(|metadata| system::is_executable(&metadata))
+    };
     let is_program = |path: PathBuf| {
         is_executable(&path) || is_executable(&path.with_added_extension(EXE_EXTENSION))
     };
@@ -31,7 +35,7 @@ pub(super) fn check_exists(program: &OsStr) -> Outcome {
     let exists = match env::var_os("PATH") {
         _ if path.components().count() > 1 => is_program(path.to_owned()),
         Some(folders) => env::split_paths(&folders).any(|folder| is_program(folder.join(path))),
-        // The system then has its own list of folders.
+        // Without PATH, the system searches its own default folders.
         None => true,
     };
     if !exists {
@@ -42,7 +46,7 @@ pub(super) fn check_exists(program: &OsStr) -> Outcome {
 }
 
 /// Runs the command for a change, and waits until it has ended. Fails if the command does.
-pub(super) async fn run(
+pub(super) async fn run_for_event(
     context: &Context,
     words: &[OsString],
     revision: Revision,
@@ -132,7 +136,7 @@ fn cannot_store(error: io::Error) -> Failure {
     )
 }
 
-/// The key itself, or with `\xNN` for its bytes if no variable can hold it.
+/// Formats a key for RAFT_WATCH_KEY. A key with a NUL byte or invalid UTF-8 is escaped with `\xNN`.
 fn key_variable(key: &[u8]) -> String {
     match str::from_utf8(key) {
         Ok(text) if !text.contains('\0') => text.to_owned(),

@@ -1,4 +1,4 @@
-//! The exit status and the hint for each error of the client.
+//! Converts each error of the client library to an exit status and a hint.
 
 use raft_kv_client::api::{
     Denied, DeniedAction, KeyRange, KvError, ProblemKind, Refusal, RequestError, RevisionError,
@@ -11,11 +11,11 @@ use serde_json::{Value, json};
 use super::{Exit, Failure};
 use crate::output::{DisplayKey, kv_json};
 
-/// What to do if a node does not know who asks.
+/// The hint for a client that a node cannot authenticate.
 pub(super) const PROOF_HINT: &str = "use --tls-dir with the certificate of a user, or add --token-file with a token that is not expired or revoked; an admin can create both. A certificate with only a common name needs nodes with --common-name-users";
 
 impl Failure {
-    /// A node has refused the request.
+    /// Creates the failure for a request that a node has rejected.
     pub(crate) fn refused(error: &RequestError) -> Failure {
         let failure = Failure::new(Exit::Refused, error.to_string());
         match error {
@@ -47,8 +47,8 @@ impl Failure {
         }
     }
 
-    /// If a key was denied, names the permission that the whole command needs. A node names only
-    /// the first key that it has denied.
+    /// If access to a key was denied, makes the hint ask for read and write permission on all of
+    /// `keys`. A node names only the first key that it has denied.
     pub(crate) fn needs_read_and_write(self, keys: &KeyRange) -> Failure {
         match self.denied_user.clone() {
             Some(user) => with_grant_hint(self, &user, &format!("rw:{keys}")),
@@ -56,7 +56,7 @@ impl Failure {
         }
     }
 
-    /// The revision is no longer available. `oldest` is the oldest one that is.
+    /// Creates the failure for a compacted revision. `oldest` is the oldest available revision.
     fn compacted(message: String, oldest: u64) -> Failure {
         Failure {
             detail: Some(("oldest", json!(oldest))),
@@ -156,7 +156,7 @@ impl From<AdminError> for Failure {
     }
 }
 
-/// A write that a node or the store has refused.
+/// Creates the failure for a write that a node or the store has rejected.
 pub(crate) fn refused_write(refusal: &WriteRefusal) -> Failure {
     match refusal {
         WriteRefusal::Request(error) => Failure::refused(error),
@@ -179,7 +179,7 @@ pub(crate) fn refused_write(refusal: &WriteRefusal) -> Failure {
     }
 }
 
-/// Adds the command with which an admin can allow a request.
+/// Adds a hint with the command by which an admin can permit the denied request.
 fn with_denied_hint(failure: Failure, denied: &Denied) -> Failure {
     let user = &denied.user;
     let grant = match &denied.action {
@@ -246,7 +246,7 @@ mod tests {
         let allow = "an admin can allow it: raft-cli user allow web";
         let app = KeyRange::Prefix(Bytes::from_static(b"/app/"));
         assert_eq!(hint(app), format!("{allow} 'r:/app/*'"));
-        // This is one key, and not all of them.
+        // The key `*` is escaped, so that the grant does not cover all keys.
         let star = KeyRange::Key(Bytes::from_static(b"*"));
         assert_eq!(hint(star), format!(r"{allow} 'r:\x2a'"));
     }

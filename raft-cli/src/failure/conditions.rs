@@ -1,4 +1,4 @@
-//! Says which condition of a write does not hold.
+//! Builds the error message that names the failed condition of a conditional write.
 
 use bytes::Bytes;
 use raft_kv_client::WriteError;
@@ -18,13 +18,13 @@ pub(crate) struct Conditions {
 }
 
 impl Conditions {
-    /// Requires that the lock is still held.
+    /// Returns the condition that the lock is still held, if the write is fenced by a lock.
     pub(crate) fn lock(&self) -> Option<Condition> {
         let (key, token) = self.lock.clone()?;
         Some(Condition::create_revision(key, token))
     }
 
-    /// The failure of a write of `key` that was sent with these conditions.
+    /// Converts the error of a write of `key` to a failure that names the failed condition.
     pub(crate) fn failure(&self, key: &[u8], error: WriteError) -> Failure {
         let reason = match &error {
             WriteError::ConditionFailed { current, .. } => self.reason(key, current.as_ref()),
@@ -38,10 +38,11 @@ impl Conditions {
         failure
     }
 
-    /// Says which condition does not hold. `current` is the key-value that the failed condition is
-    /// about.
+    /// Describes the condition that does not hold. `current` is the key-value that the failed
+    /// condition is about.
     fn reason(&self, key: &[u8], current: Option<&KeyValue>) -> Option<String> {
-        // It may be the lock's key, if that was deleted and created again. Then the lock is lost.
+        // `current` may be the lock's key, if that key was deleted and created again. Then the lock
+        // is lost.
         let current = current.filter(|current| current.key == key);
         let key = DisplayKey(key);
         let Some(current) = current else {

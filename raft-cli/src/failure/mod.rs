@@ -31,7 +31,7 @@ pub(crate) enum Exit {
 }
 
 impl Exit {
-    /// The status in JSON.
+    /// Returns the name of the exit status, for the field `code` of an error in JSON.
     fn code(self) -> &'static str {
         match self {
             Exit::Done => "done",
@@ -49,20 +49,20 @@ impl Exit {
     }
 }
 
-/// Why a command failed.
+/// The error of a command: its exit status, its message, and an optional hint.
 #[derive(Debug)]
 pub(crate) struct Failure {
     pub(crate) exit: Exit,
     pub(crate) message: String,
-    /// One thing to do or to type.
+    /// A suggested fix, such as a command to run.
     pub(crate) hint: Option<Cow<'static, str>>,
     /// Whether the hint ends with a command for an admin, who has other credentials.
     is_for_admin: bool,
-    /// The user who may not read or write a key, if that is the failure.
+    /// The user who lacks the permission to read or write a key, if that is the failure.
     denied_user: Option<String>,
-    /// Another field of the error in JSON.
+    /// The name and value of an additional field of the error object in JSON.
     detail: Option<(&'static str, Value)>,
-    /// Whether standard output already has the result in JSON, so that it needs no error object.
+    /// Whether the command has already printed its result in JSON, so that no error object follows.
     is_answered: bool,
     /// The number of keys that the command has written before it failed.
     written: u64,
@@ -102,7 +102,7 @@ impl Failure {
         }
     }
 
-    /// Names the line of the piped input that failed.
+    /// Prefixes the message with the number of the input line that failed.
     pub(crate) fn in_line(mut self, number: u64) -> Failure {
         self.message = format!("line {number}: {}", self.message);
         self
@@ -130,7 +130,8 @@ impl Failure {
         self.exit == Exit::Done
     }
 
-    /// Makes a closed output an error, for a command that leaves work undone because of it.
+    /// Turns a broken pipe into a real error, for a command that leaves work undone if standard
+    /// output is closed.
     pub(crate) fn if_output_closed(self, consequence: &str) -> Failure {
         if !self.is_broken_pipe() {
             return self;
@@ -146,8 +147,8 @@ impl Failure {
         } else {
             Ok(())
         };
-        // Print the results of the command before the error. If that fails, the error still
-        // matters.
+        // Flush the results of the command before the error. The error is printed even if the flush
+        // fails.
         let printed = printed.and_then(|()| output.flush());
 
         // If standard error cannot be written, there is no other place to report that.
@@ -164,7 +165,7 @@ impl Failure {
         printed
     }
 
-    /// The error object of `-o json`.
+    /// Returns the error object that `-o json` prints.
     pub(crate) fn json(&self) -> Value {
         let mut error = json!({
             "code": self.exit.code(),
@@ -184,7 +185,7 @@ impl Failure {
 impl From<io::Error> for Failure {
     fn from(error: io::Error) -> Failure {
         if error.kind() == io::ErrorKind::BrokenPipe {
-            // `is_broken_pipe` recognizes this status.
+            // `is_broken_pipe` recognizes a broken pipe by `Exit::Done`.
             return Failure::new(Exit::Done, "");
         }
         Failure::new(Exit::Other, format!("cannot write the output: {error}"))

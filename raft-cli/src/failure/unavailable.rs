@@ -1,4 +1,4 @@
-//! What to do if the cluster does not answer. The advice depends on what each endpoint has said.
+//! Chooses the hint for an unavailable cluster, from the state that each endpoint has reported.
 
 use std::borrow::Cow;
 
@@ -9,19 +9,20 @@ use raft_kv_command_line::advice;
 use super::client_errors::PROOF_HINT;
 use super::{Exit, Failure};
 
-/// What to do while a cluster is not formed yet.
+/// The hint for a cluster that has not finished its bootstrap.
 pub(crate) const FORMING_HINT: &str = "start all nodes in the --cluster list, with the same list on each; if the cluster already runs, name one of its members with --endpoints";
 
-/// What to do if another cluster runs at the endpoints now.
+/// The hint for endpoints that now belong to a different cluster.
 const OTHER_CLUSTER_HINT: &str =
     "if the cluster was restored from a backup, start raft-cli again to use the new one";
 
-/// What to do if only one side uses TLS, or refuses the certificate of the other.
+/// The hint for a TLS mismatch: only one side uses TLS, or one side rejects the other's
+/// certificate.
 const TLS_HINT: &str = "if the cluster uses TLS, give --tls-dir or RAFT_TLS_DIR with the certificate of one of its users; if not, leave them out";
 
 impl Failure {
-    /// The cluster did not answer in time, and nothing was changed. The hint depends on what the
-    /// endpoints answered.
+    /// Creates the failure for a cluster that did not respond in time, and changed nothing. The
+    /// hint depends on the states of the endpoints.
     pub(crate) fn unavailable(failure: &ClientFailure) -> Failure {
         if let Cause::Refused(error @ RequestError::Unauthenticated) = &failure.cause {
             return Failure::refused(error);
@@ -36,10 +37,10 @@ impl Failure {
         let hint = if failure.cause == Cause::OtherCluster {
             Some(OTHER_CLUSTER_HINT)
         } else if !matches!(failure.cause, Cause::Deadline | Cause::Refusing) {
-            // For other causes, the answers of the endpoints are not the reason.
+            // For other causes, the states of the endpoints do not explain the failure.
             None
         } else if any(is_disk_full) {
-            // Waiting does not help against a full disk, whatever the other nodes answer.
+            // Waiting does not help against a full disk, whatever the other nodes report.
             Some(
                 "free space on the disks that `raft-cli status` names, but delete nothing in a data directory; the cluster then continues by itself",
             )
@@ -74,7 +75,7 @@ impl Failure {
     }
 }
 
-/// The first advice for a problem with which a node has refused the request.
+/// Returns the advice for the first rejection by an endpoint that has any advice.
 fn advice_for_refusals(failure: &ClientFailure, has_leader: bool) -> Option<String> {
     failure.endpoints.iter().find_map(|report| {
         let problem = match &report.state {
@@ -110,7 +111,7 @@ fn is_about_tls(state: &EndpointState) -> bool {
     matches!(state, EndpointState::TlsMismatch(_))
 }
 
-/// Whether this endpoint knows anything about the cluster.
+/// Whether the endpoint has responded with information about the cluster.
 fn has_answered(state: &EndpointState) -> bool {
     !matches!(
         state,
@@ -132,7 +133,8 @@ pub(crate) fn rejects_credentials(state: &EndpointState) -> bool {
     )
 }
 
-/// What to do if no endpoint has answered. It depends on how the attempts to reach them ended.
+/// Returns the hint for the case that no endpoint has responded, based on how the connection
+/// attempts ended.
 pub(crate) fn no_answer_hint<'a>(states: impl Iterator<Item = &'a EndpointState>) -> &'static str {
     let mut is_silent = false;
     let mut is_connecting = false;
@@ -191,7 +193,7 @@ mod tests {
                 EndpointState::Unreachable(String::new()),
                 "check that the cluster is running there",
             ),
-            // A name in the reason does not matter.
+            // The word "token" in the error text does not affect the hint.
             (
                 EndpointState::TlsMismatch("not the certificate of token-1".into()),
                 "if the cluster uses TLS",

@@ -1,4 +1,4 @@
-//! What Tab completes at the prompt: commands, their options, and keys.
+//! Tab completion in the interactive shell, for commands, their options, and keys.
 //!
 //! Keys are completed like the paths of files, up to the next slash.
 
@@ -20,11 +20,11 @@ use tokio::time::Instant;
 use super::words::{typed_words, unquote};
 use crate::command_line::ShellLine;
 
-/// How long the prompt may wait for the cluster.
+/// How long a completion may wait for the cluster to list keys.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
-/// How many keys one request reads, and after how many candidates the search ends.
+/// The page size of a key lookup, and the number of completions after which the lookup stops.
 const CANDIDATES_MAX: usize = 100;
-/// The names that the help gives to arguments that are keys.
+/// The value names, as in `--help`, of the arguments that take a key.
 const KEY_NAMES: [&str; 3] = ["KEY", "PREFIX", "END"];
 
 /// Completes the word before the cursor.
@@ -44,7 +44,8 @@ impl Completer for Completions {
     ) -> rustyline::Result<(usize, Vec<String>)> {
         let find_keys = |prefix: &str| {
             let client = self.client.until(Instant::now() + LOOKUP_TIMEOUT);
-            // An error would disturb the line. The command will report it.
+            // Ignore a failed lookup, because a message would garble the prompt. The command will
+            // report the error when it runs.
             let found = self.runtime.block_on(key_candidates(&client, prefix));
             found.unwrap_or_default()
         };
@@ -67,12 +68,13 @@ impl Helper for Completions {}
 fn complete(line: &str, find_keys: impl Fn(&str) -> Vec<String>) -> (usize, Vec<String>) {
     let mut before: Vec<&str> = typed_words(line).collect();
     // After a space, a new word starts.
-    let word = before.pop_if(|last| line.ends_with(*last));
-    let word = word.unwrap_or_default();
+    let word = before
+        .pop_if(|last| line.ends_with(*last))
+        .unwrap_or_default();
     let start = line.len() - word.len();
 
     let mut shell = ShellLine::command();
-    // Adds `help`, and tells each option whether it takes a value.
+    // Building adds the command `help`, and determines which options take a value.
     shell.build();
     let (command, arguments) = find_command(&shell, &before);
 
@@ -80,8 +82,9 @@ fn complete(line: &str, find_keys: impl Fn(&str) -> Vec<String>) -> (usize, Vec<
         let options = command.get_arguments().filter_map(Arg::get_long);
         options.map(|long| format!("--{long}")).collect()
     } else if next_argument(command, arguments).is_some_and(is_key) {
-        let keys = unquote_unfinished(word).map(|prefix| find_keys(&prefix));
-        let keys = keys.unwrap_or_default();
+        let keys = unquote_unfinished(word)
+            .map(|prefix| find_keys(&prefix))
+            .unwrap_or_default();
         return (start, keys.iter().map(|key| backslashed(key)).collect());
     } else if arguments.is_empty() {
         let commands = command.get_subcommands();
@@ -91,7 +94,7 @@ fn complete(line: &str, find_keys: impl Fn(&str) -> Vec<String>) -> (usize, Vec<
         Vec::new()
     };
 
-    // The parser does not know this command.
+    // `exit` is handled by the shell, so the parser does not list it.
     if before.is_empty() {
         candidates.push("exit".to_owned());
     }
@@ -99,7 +102,8 @@ fn complete(line: &str, find_keys: impl Fn(&str) -> Vec<String>) -> (usize, Vec<
     (start, candidates)
 }
 
-/// The command that the first words name, such as `lease grant`, and the words after them.
+/// Returns the subcommand that the first words name, such as `lease grant`, and the remaining
+/// words.
 fn find_command<'a>(shell: &'a Command, words: &'a [&'a str]) -> (&'a Command, &'a [&'a str]) {
     if let Some((name, rest)) = words.split_first()
         && let Some(command) = shell.find_subcommand(name)
@@ -109,7 +113,7 @@ fn find_command<'a>(shell: &'a Command, words: &'a [&'a str]) -> (&'a Command, &
     (shell, words)
 }
 
-/// The argument of a command that comes after these words.
+/// Returns the argument of `command` that the next word after `words` would fill.
 fn next_argument<'a>(command: &'a Command, words: &[&str]) -> Option<&'a Arg> {
     let mut positionals = command.get_positionals();
     let mut option_without_value = None;
@@ -133,13 +137,14 @@ fn is_key(argument: &Arg) -> bool {
     names.iter().any(|name| KEY_NAMES.contains(&name.as_str()))
 }
 
-/// What a word means whose closing quotation mark may still be missing.
+/// Unquotes a word whose closing quotation mark may still be missing.
 fn unquote_unfinished(word: &str) -> Option<String> {
     let mut ends = ["", "'", "\""].into_iter();
     ends.find_map(|end| unquote(&format!("{word}{end}")).ok())
 }
 
-/// Protects a key with backslashes. Unlike quotes, they let the user continue the word.
+/// Escapes the special characters of a key with backslashes. Unlike quotes, backslashes let the
+/// user continue the word.
 fn backslashed(key: &str) -> String {
     let mut word = String::new();
     for character in key.chars() {
@@ -151,7 +156,7 @@ fn backslashed(key: &str) -> String {
     word
 }
 
-/// The keys that start with `prefix`, each up to the next slash.
+/// Lists the keys that start with `prefix`, each cut after the next slash.
 async fn key_candidates(client: &Client, prefix: &str) -> Result<Vec<String>, ReadError> {
     let mut rest = KeyRange::Prefix(Bytes::copy_from_slice(prefix.as_bytes()));
     let mut candidates = Vec::new();
@@ -175,19 +180,21 @@ async fn key_candidates(client: &Client, prefix: &str) -> Result<Vec<String>, Re
         }
     }
 
-    // There are more keys, so the editor must not insert what the first ones have in common.
+    // The list is incomplete. Adding the prefix keeps the editor from inserting the common start of
+    // only the listed keys.
     candidates.push(prefix.to_owned());
     Ok(candidates)
 }
 
-/// A key up to the next slash. None if it cannot be typed, or would control the terminal.
+/// Returns the completion for `key`: the key up to the next slash. Returns `None` if that text
+/// cannot be typed, or would control the terminal.
 fn candidate(key: &[u8], prefix: &str) -> Option<String> {
     let start = folder(key, prefix).unwrap_or(key);
     let text = str::from_utf8(start).ok()?;
     (escape(start) == text).then(|| text.to_owned())
 }
 
-/// A key up to the first slash after the prefix, inclusive.
+/// Returns `key` up to and including the first slash after `prefix`.
 fn folder<'a>(key: &'a [u8], prefix: &str) -> Option<&'a [u8]> {
     let rest = key.get(prefix.len()..)?;
     let slash = rest.iter().position(|&byte| byte == b'/')?;
@@ -201,7 +208,7 @@ mod tests {
 
     use super::*;
 
-    /// The candidates in a store in which each prefix has one key, which ends with `!`.
+    /// Completes `line` against a fake store, whose only key for any prefix is that prefix and `!`.
     fn candidates(line: &str) -> Vec<String> {
         complete(line, |prefix| vec![format!("{prefix}!")]).1
     }

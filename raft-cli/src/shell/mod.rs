@@ -27,7 +27,7 @@ const LINE_BYTES_MAX: usize = 8 << 20;
 
 pub(crate) type LineEditor = Editor<Completions, FileHistory>;
 
-/// What the shell does after a line.
+/// Whether the shell continues or exits after a line.
 enum Next {
     Continue,
     Exit,
@@ -45,8 +45,8 @@ pub(crate) fn run(runtime: &Runtime, context: &mut Context) -> Result<u8, Failur
     }
 }
 
-/// Returns the exit status of the first command that failed. Later commands often fail only because
-/// of the first one.
+/// Runs the commands from piped standard input. Returns the exit status of the first command that
+/// failed, because later commands often fail only as a consequence.
 fn pipe(runtime: &Runtime, context: &mut Context) -> Result<u8, Failure> {
     let mut first_failed = None;
     let mut number = 0_u64;
@@ -88,7 +88,7 @@ fn pipe(runtime: &Runtime, context: &mut Context) -> Result<u8, Failure> {
         match report(context, outcome) {
             Ok(Next::Continue) => {}
             Ok(Next::Exit) => break,
-            // That is an error only if another command follows.
+            // A closed output is an error only if another command follows.
             Err(failure) if failure.is_broken_pipe() => is_output_closed = true,
             Err(failure) => return Err(failure),
         }
@@ -96,13 +96,14 @@ fn pipe(runtime: &Runtime, context: &mut Context) -> Result<u8, Failure> {
     Ok(first_failed.unwrap_or(Exit::Done) as u8)
 }
 
-/// Reads the line with this number. Returns false at the end of the input.
+/// Reads the next line of input, whose `number` appears in errors. Returns false at the end of the
+/// input.
 fn read_line(input: &mut impl BufRead, line: &mut Vec<u8>, number: u64) -> Result<bool, Failure> {
     let unreadable =
         |error| Failure::new(Exit::Other, format!("cannot read standard input: {error}"));
 
     line.clear();
-    // Limited, because a line without an end would fill the memory.
+    // Limit the read, because an endless line would fill the memory.
     let mut limited = io::Read::take(input, LINE_BYTES_MAX as u64);
     limited.read_until(b'\n', line).map_err(unreadable)?;
 
@@ -114,6 +115,7 @@ fn read_line(input: &mut impl BufRead, line: &mut Vec<u8>, number: u64) -> Resul
     Ok(!line.is_empty())
 }
 
+/// Runs the interactive prompt until the user leaves, and saves the history.
 fn prompt(runtime: &Runtime, context: &mut Context) -> Outcome {
     let unreadable = |error: ReadlineError| {
         let message = format!("cannot read from the terminal: {error}");
@@ -127,7 +129,7 @@ fn prompt(runtime: &Runtime, context: &mut Context) -> Outcome {
 
     let history = history_file();
     if let Some(history) = &history {
-        // The file does not exist before the first use.
+        // The history file does not exist before the first use.
         let _ = editor.load_history(history);
     }
 
@@ -141,11 +143,14 @@ fn prompt(runtime: &Runtime, context: &mut Context) -> Outcome {
                 // The shell also works without a history.
                 let _ = editor.add_history_entry(&line);
 
-                // An answer has no completions.
+                // Disable completion while the command may ask for a confirmation.
                 editor.set_helper(None);
                 context.editor = Some(editor);
                 let next = run_typed(runtime, context, &line)?;
-                editor = context.editor.take().expect("commands only borrow it");
+                editor = context
+                    .editor
+                    .take()
+                    .expect("commands only borrow the editor");
                 if let Next::Exit = next {
                     break;
                 }
@@ -163,7 +168,7 @@ fn prompt(runtime: &Runtime, context: &mut Context) -> Outcome {
     Ok(())
 }
 
-/// Runs what the user has entered at the prompt. Pasted text can have several commands.
+/// Runs the text that the user has entered at the prompt. Pasted text can have several commands.
 fn run_typed(runtime: &Runtime, context: &mut Context, mut text: &str) -> Result<Next, Failure> {
     while !text.is_empty() {
         let (line, rest) = words::first_command(text);
@@ -185,7 +190,7 @@ fn run_typed(runtime: &Runtime, context: &mut Context, mut text: &str) -> Result
 fn report(context: &mut Context, outcome: Result<Next, Failure>) -> Result<Next, Failure> {
     let next = match outcome {
         Ok(next) => next,
-        // Nobody reads the output any more, so the shell ends.
+        // Standard output is closed, so the shell ends.
         Err(failure) if failure.is_broken_pipe() => return Err(failure),
         Err(failure) => {
             failure.print(&mut context.output)?;
@@ -217,11 +222,11 @@ fn run_line(runtime: &Runtime, context: &mut Context, line: &str) -> Result<Next
 
     match parse_line(&words) {
         Ok(ShellLine { command }) => {
-            // Each line has the full time.
+            // Each line gets the full `--timeout`.
             context.restart_deadline();
             runtime.block_on(run_command(context, command))?;
         }
-        // The text of `help`.
+        // clap returns the output of `help` as an error.
         Err(error) if !error.use_stderr() => {
             context.output.text(error.render().to_string())?;
         }
@@ -237,7 +242,7 @@ async fn run_command(context: &mut Context, command: ShellCommand) -> Outcome {
     if handles_interrupts || !io::stdin().is_terminal() {
         return command.run(context).await;
     }
-    // An endless command has no other end, so an interrupt is no failure.
+    // An endless command such as `watch` ends only by an interrupt, so that is no failure.
     let interrupted = if command.is_endless() {
         Ok(())
     } else if command.changes_data() {
@@ -261,8 +266,8 @@ fn history_file() -> Option<PathBuf> {
     std::fs::create_dir_all(&state).ok()?;
 
     let file = state.join("raft-cli-history");
-    // Saving makes the file private. If it is a link to /dev/null, nobody else could use that
-    // device any more.
+    // Use only a regular file. Saving makes the file private, and through a link to /dev/null that
+    // would lock other users out of the device.
     (!file.exists() || file.is_file()).then_some(file)
 }
 

@@ -11,13 +11,14 @@ use serde::de::IgnoredAny;
 use crate::failure::Failure;
 use crate::system;
 
-/// The characters between words.
+/// The characters that separate words.
 const SPACES: [char; 3] = [' ', '\t', '\n'];
 
-/// Words that mean something in other shells. Here, they would become keys or values.
+/// The operators of Unix shells. They are rejected, because they would silently become keys or
+/// values.
 const OPERATORS: [&str; 8] = ["|", ">", ">>", "<", "&&", "||", "&", ";"];
 
-/// The words of a line, up to a comment.
+/// Splits a line into unquoted words, and drops a trailing comment.
 pub(super) fn split(line: &str) -> Result<Vec<OsString>, Failure> {
     let mut words = Vec::new();
     for typed in typed_words(line) {
@@ -49,7 +50,8 @@ fn ends_with_escape(typed: &str) -> bool {
     backslashes % 2 == 1
 }
 
-/// Divides a text into its first command and the lines after it. A word may have line breaks.
+/// Splits `text` into its first command and the remaining lines. A quoted word may contain line
+/// breaks.
 pub(super) fn first_command(text: &str) -> (&str, &str) {
     let mut rest = text.trim_start_matches([' ', '\t']);
     while !rest.starts_with(['\n', '#'])
@@ -65,7 +67,7 @@ pub(super) fn first_command(text: &str) -> (&str, &str) {
     )
 }
 
-/// Like [`unquote`], but also reads `$'\xNN'`, which hints use for bytes that are no text.
+/// Like [`unquote`], but also reads `$'\xNN'`, which hints use for unprintable bytes.
 fn unquote_bytes(typed: &str) -> Result<OsString, Failure> {
     let (option, value) = typed.split_at(value_start(typed));
     let Some(quoted) = value.strip_prefix("$'") else {
@@ -82,7 +84,7 @@ fn unquote_bytes(typed: &str) -> Result<OsString, Failure> {
     }
 }
 
-/// Where the value in a word starts: at 0, or after `--option=`.
+/// Returns the offset of the value in a word: 0, or the position after `--option=`.
 fn value_start(word: &str) -> usize {
     match word.split_once('=') {
         Some((option, _)) if option.starts_with("--") => option.len() + 1,
@@ -90,7 +92,7 @@ fn value_start(word: &str) -> usize {
     }
 }
 
-/// The words of a line as they were typed, with their quotes.
+/// Iterates over the words of a line as they were typed, with their quotes.
 pub(super) fn typed_words(line: &str) -> impl Iterator<Item = &str> {
     let mut rest = line;
     std::iter::from_fn(move || {
@@ -102,13 +104,13 @@ pub(super) fn typed_words(line: &str) -> impl Iterator<Item = &str> {
     })
 }
 
-/// What a typed word means.
+/// Removes the quotes and escapes from a word. A JSON object or array stays unchanged.
 pub(super) fn unquote(typed: &str) -> Result<String, Failure> {
     if json_length(typed).is_some() {
         return Ok(typed.to_owned());
     }
 
-    // This was meant as JSON, and would silently lose its quotes.
+    // Reject a word that looks like invalid JSON, because it would silently lose its quotes.
     if json_start(typed).is_some() && typed.replace("\\\"", "").contains(['"', '\'']) {
         let message = format!("the value that starts with {typed} is not valid JSON");
         return Err(Failure::usage(message).hint("correct it, or put all of it in quotes"));
@@ -118,7 +120,8 @@ pub(super) fn unquote(typed: &str) -> Result<String, Failure> {
     Ok(words.concat())
 }
 
-/// The length of the first word. If a quotation mark is not closed, that is all of the text.
+/// Returns the length of the first word of `text`. After an unclosed quotation mark, the word
+/// extends to the end.
 fn word_length(text: &str) -> usize {
     let mut open_quote = None;
     let mut characters = text.char_indices();
@@ -136,7 +139,7 @@ fn word_length(text: &str) -> usize {
     text.len()
 }
 
-/// The length of the first word, if it is a JSON object or array.
+/// Returns the length of the first word of `text`, if that word is a JSON object or array.
 fn json_length(text: &str) -> Option<usize> {
     let start = json_start(text)?;
     let mut values = serde_json::Deserializer::from_str(text.get(start..)?).into_iter();
@@ -147,7 +150,8 @@ fn json_length(text: &str) -> Option<usize> {
     (after.is_empty() || after.starts_with(SPACES)).then_some(length)
 }
 
-/// Where the first word has the opening bracket of JSON: at its start, or after `--option=`.
+/// Returns the offset of the opening JSON bracket in the first word: 0, or the position after
+/// `--option=`.
 fn json_start(text: &str) -> Option<usize> {
     let word = text.split(SPACES).next()?;
     let start = value_start(word);

@@ -1,6 +1,7 @@
-//! What depends on the operating system: arguments, permissions, signals and other processes.
+//! Platform-specific code for arguments, file permissions, signals and child processes.
 //!
-//! `commands::lock::command` is the exception. All of it needs Unix, so Windows has a replacement.
+//! The only other platform-specific module runs a command under a lock, in `commands::lock`. All of
+//! that module needs Unix, so Windows has a replacement.
 
 #[cfg(unix)]
 mod signals;

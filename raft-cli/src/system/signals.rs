@@ -1,8 +1,8 @@
 //! Catches signals on Unix, and ends the process so that a shell notices Ctrl-C.
 //!
-//! After Ctrl-C, Bash stops a script only if SIGINT has ended the running program. If the program
-//! exits, even with status 130, the script continues. So this process cleans up first, and then
-//! sends itself the signal again.
+//! After Ctrl-C, Bash stops a script only if SIGINT has killed the running process. If the process
+//! exits, even with status 130, the script continues. So raft-cli cleans up first, and then sends
+//! itself the signal again.
 
 use std::io;
 use std::sync::{Mutex, PoisonError};
@@ -17,7 +17,7 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 /// The exit status with which a shell reports that SIGINT has ended a process.
 const INTERRUPTED: u8 = 130;
 
-/// Keeps each SIGINT with its sender, also while no task waits for one.
+/// Records each SIGINT and its sender, also while no task waits for a signal.
 static INTERRUPTS: Mutex<Option<SignalsInfo<WithRawSiginfo>>> = Mutex::new(None);
 
 /// The signals that ask the process to stop. SIGHUP is not among them, so that `nohup` works.
@@ -54,8 +54,8 @@ pub(crate) fn catch_signal(number: i32) -> io::Result<Signal> {
     signal(SignalKind::from_raw(number))
 }
 
-/// Ends the process by SIGINT if the user has pressed Ctrl-C. A SIGINT from another process does
-/// that only if a shell reports the same exit `status` for it.
+/// Kills this process with SIGINT if the user has pressed Ctrl-C. After a SIGINT from another
+/// process, does so only if `status` is 130, which a shell would report anyway.
 pub(crate) fn end_if_interrupted(status: u8) {
     let mut interrupts = INTERRUPTS.lock().unwrap_or_else(PoisonError::into_inner);
     let mut caught = interrupts.iter_mut().flat_map(SignalsInfo::pending);
@@ -63,7 +63,7 @@ pub(crate) fn end_if_interrupted(status: u8) {
 
     // The kernel does not end process 1 of a container by a signal that has no handler.
     if is_interrupted && std::process::id() != 1 {
-        // If this fails, the caller exits with the status.
+        // If raising the signal fails, the caller exits with `status`.
         let _ = emulate_default_handler(SIGINT);
     }
 }

@@ -1,4 +1,4 @@
-//! Linux, macOS and other Unix systems.
+//! The platform-specific functions for Linux, macOS and other Unix systems.
 
 use std::ffi::OsString;
 use std::fs::Metadata;
@@ -12,7 +12,7 @@ use std::{env, io, thread};
 
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
-/// Runs the program with a stack of 8 MiB, which the main thread has already.
+/// Runs `program` with a stack of 8 MiB. On Unix, the main thread already has that size.
 pub(crate) fn with_large_stack<T>(program: fn() -> T) -> T {
     program()
 }
@@ -29,25 +29,25 @@ pub(crate) fn host_name() -> String {
         .into_owned()
 }
 
-/// The login name of the user, or else the number.
+/// Returns the login name of the user, or else the numeric user id.
 pub(crate) fn user_name() -> String {
     let name = env::var("USER").or_else(|_| env::var("LOGNAME"));
     name.unwrap_or_else(|_| format!("uid {}", rustix::process::getuid().as_raw()))
 }
 
-/// The directory in which the user's programs keep files such as their history.
+/// Returns the user's XDG state directory, which holds files such as the shell history.
 pub(crate) fn state_dir() -> Option<PathBuf> {
     let variable = |name| env::var_os(name).filter(|value| !value.is_empty());
     let state = variable("XDG_STATE_HOME").map(PathBuf::from);
     state.or_else(|| Some(PathBuf::from(variable("HOME")?).join(".local/state")))
 }
 
-/// Whether all users of the machine have access to a file.
+/// Whether the mode of a file grants any permission to "others", that is, to all users.
 pub(crate) fn is_open_to_all(file: &Metadata) -> bool {
     file.mode() & 0o007 != 0
 }
 
-/// Whether anybody may run a file.
+/// Whether a file is a regular file with any execute bit set.
 pub(crate) fn is_executable(file: &Metadata) -> bool {
     file.is_file() && file.mode() & 0o111 != 0
 }
@@ -63,7 +63,7 @@ pub(crate) fn create_private_dir(dir: &Path) -> io::Result<()> {
         .create(dir)
 }
 
-/// Creates a file that does not exist yet.
+/// Creates a new file with the permissions `mode`. Fails if the file exists.
 #[cfg(feature = "tls")]
 pub(crate) fn create_file(path: &Path, mode: u32) -> io::Result<std::fs::File> {
     use std::os::unix::fs::OpenOptionsExt;
@@ -94,7 +94,7 @@ pub(crate) fn is_stdin(path: &Path) -> bool {
     identity(path).is_some_and(|file| Some(file) == identity(Path::new("/dev/stdin")))
 }
 
-/// Whether somebody may still read standard output. Always true for a file.
+/// Whether standard output still has a reader. Always true for a file.
 pub(crate) fn stdout_has_reader() -> bool {
     let out = io::stdout();
     // `poll` always reports an error and a closed pipe, also if it is asked for no events.
@@ -104,8 +104,8 @@ pub(crate) fn stdout_has_reader() -> bool {
     result.is_err() || !polled.revents().intersects(PollFlags::ERR | PollFlags::HUP)
 }
 
-/// Starts a command, and returns a connection to its standard input and output. They are one
-/// socket.
+/// Starts `command`, and returns a socket that is connected to both its standard input and its
+/// standard output.
 pub(crate) fn spawn_connected(mut command: Command) -> io::Result<tokio::net::UnixStream> {
     let (ours, theirs) = UnixStream::pair()?;
     let mut child = command

@@ -1,4 +1,5 @@
-//! Windows. `unix.rs` and `signals.rs` say what each item is for.
+//! The platform-specific functions for Windows. Their Unix counterparts are in `unix.rs` and
+//! `signals.rs`.
 
 use std::ffi::OsString;
 use std::fs::Metadata;
@@ -10,22 +11,23 @@ use tokio::io::Join;
 use tokio::process::{ChildStdin, ChildStdout};
 use tokio::signal::windows::{CtrlBreak, CtrlC, ctrl_break, ctrl_c};
 
-/// The main thread has only 1 MiB, and code that is not optimized has large frames.
+/// Runs `program` on a thread with a stack of 8 MiB. The main thread has only 1 MiB, and
+/// unoptimized code has large frames.
 pub(crate) fn with_large_stack<T: Send + 'static>(program: fn() -> T) -> T {
     match thread::Builder::new().stack_size(8 << 20).spawn(program) {
         Ok(thread) => thread
             .join()
-            .unwrap_or_else(|why| panic::resume_unwind(why)),
+            .unwrap_or_else(|payload| panic::resume_unwind(payload)),
         Err(_) => program(),
     }
 }
 
-/// Windows takes only text, so bytes that are not UTF-8 are replaced.
+/// Converts bytes to an OS string. Windows takes only text, so invalid UTF-8 is replaced.
 pub(crate) fn os_string(bytes: Vec<u8>) -> OsString {
     String::from_utf8_lossy(&bytes).into_owned().into()
 }
 
-/// No path names a redirected standard input.
+/// Always false, because on Windows no path names a redirected standard input.
 pub(crate) fn is_stdin(_: &std::path::Path) -> bool {
     false
 }
@@ -43,39 +45,40 @@ pub(crate) fn state_dir() -> Option<PathBuf> {
     dir.map(PathBuf::from)
 }
 
-/// Access control lists are not checked.
+/// Always false, because the access control lists of Windows are not checked.
 pub(crate) fn is_open_to_all(_: &Metadata) -> bool {
     false
 }
 
-/// Files have no mark for that.
+/// Whether a file is a regular file. Windows has no execute bit.
 pub(crate) fn is_executable(file: &Metadata) -> bool {
     file.is_file()
 }
 
-/// A new directory inherits the access rights of its parent.
+/// Creates a directory and its missing parents. Each inherits the permissions of its parent.
 #[cfg(feature = "tls")]
 pub(crate) fn create_private_dir(dir: &std::path::Path) -> io::Result<()> {
     std::fs::create_dir_all(dir)
 }
 
-/// A new file inherits the access rights of its directory.
+/// Creates a new file, which inherits the permissions of its directory.
 #[cfg(feature = "tls")]
 pub(crate) fn create_file(path: &std::path::Path, _mode: u32) -> io::Result<std::fs::File> {
     std::fs::File::create_new(path)
 }
 
-/// The file has a name in the temporary directory, but no other process can open it by that name.
+/// Creates a temporary file. It has a name in the temporary directory, but no other process can
+/// open it by that name.
 pub(crate) fn anonymous_file() -> io::Result<std::fs::File> {
     tempfile::tempfile()
 }
 
-/// Only the next write shows that a pipe has no reader.
+/// Always true, because on Windows only the next write shows that a pipe has no reader.
 pub(crate) fn stdout_has_reader() -> bool {
     true
 }
 
-/// Standard input and output are two pipes.
+/// Starts `command`, and returns one stream that joins the pipes of its standard input and output.
 pub(crate) fn spawn_connected(command: Command) -> io::Result<Join<ChildStdout, ChildStdin>> {
     let mut child = tokio::process::Command::from(command)
         .stdin(Stdio::piped())
@@ -87,7 +90,7 @@ pub(crate) fn spawn_connected(command: Command) -> io::Result<Join<ChildStdout, 
     Ok(tokio::io::join(from_child, to_child))
 }
 
-/// The shell asks by itself whether to stop a script.
+/// Does nothing, because after Ctrl-C the Windows shell asks the user whether to stop a script.
 pub(crate) fn end_if_interrupted(_status: u8) {}
 
 pub(crate) struct StopSignals {
@@ -103,7 +106,7 @@ impl StopSignals {
         })
     }
 
-    /// Both keys have the number of SIGINT.
+    /// Waits for Ctrl-C or Ctrl-Break, and returns the number of SIGINT for both.
     pub(crate) async fn next(&mut self) -> i32 {
         tokio::select! {
             _ = self.ctrl_c.recv() => 2,

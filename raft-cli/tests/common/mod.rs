@@ -1,4 +1,4 @@
-//! Runs the binary against a fake cluster, or against nothing.
+//! Helpers that run `raft-cli`, with or without a fake cluster, and assert on its output.
 
 #![allow(dead_code, reason = "each test file uses its own part")]
 
@@ -12,11 +12,11 @@ use serde_json::Value;
 use tokio::runtime::Runtime;
 use xtask_process::hermetic_command;
 
-/// How long something may take that must happen, on a busy machine.
+/// The timeout for an event that must happen. It is long enough for a busy machine.
 pub(crate) const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// A timeout that a test waits for. After a stall of two seconds, the client still has time to send
-/// its request, and to learn why it fails.
+/// The `--timeout` for tests that let it expire. After a stall of two seconds, the client still has
+/// time to send its request, and to learn why the request fails.
 pub(crate) const SHORT_TIMEOUT: &str = "3s";
 
 /// Waits until a condition holds.
@@ -25,7 +25,7 @@ pub(crate) fn wait_until(what: &str, mut holds: impl FnMut() -> bool) {
     while !holds() {
         assert!(
             started.elapsed() < WAIT_TIMEOUT,
-            "waited in vain until {what}"
+            "timed out waiting until {what}"
         );
         std::thread::sleep(Duration::from_millis(5));
     }
@@ -78,7 +78,7 @@ impl World {
         run(command.env("RAFT_ENDPOINTS", self.endpoints()), input)
     }
 
-    /// A `raft-cli` for this cluster, to be started by the test.
+    /// Creates a `raft-cli` command for this cluster, which the test starts itself.
     pub(crate) fn command(&self, arguments: &[&str]) -> Command {
         let mut command = command();
         command
@@ -92,7 +92,7 @@ impl World {
     }
 }
 
-/// The result of a run.
+/// The exit status and the output of a finished process.
 #[derive(Debug)]
 pub(crate) struct Ran {
     /// The command line, for the message of a failed assertion.
@@ -104,7 +104,7 @@ pub(crate) struct Ran {
 }
 
 impl Ran {
-    /// Parses each line of the output.
+    /// Parses each line of standard output as JSON.
     pub(crate) fn json(&self) -> Vec<Value> {
         self.out
             .lines()
@@ -156,7 +156,7 @@ impl Ran {
     }
 }
 
-/// `raft-cli` with a long timeout.
+/// Creates a command that runs `raft-cli` with a long timeout.
 pub(crate) fn command() -> Command {
     let mut command = hermetic_command(env!("CARGO_BIN_EXE_raft-cli"));
     command.env("RAFT_TIMEOUT", format!("{}s", WAIT_TIMEOUT.as_secs()));
@@ -173,7 +173,8 @@ pub(crate) fn alone(arguments: &[&str]) -> Ran {
     run(command().args(arguments), "")
 }
 
-/// Asserts that `check` finds equal states. Repeats it while a member answers too late.
+/// Asserts that `raft-cli check` finds no replica divergence. Retries while a member responds too
+/// late.
 pub(crate) fn assert_equal_states(options: &[&str]) {
     wait_until("all members were compared", || {
         let ran = alone(&[options, &["-o", "json", "check"]].concat());
@@ -185,7 +186,7 @@ pub(crate) fn assert_equal_states(options: &[&str]) {
     });
 }
 
-/// The arguments of a command line without quotes.
+/// Splits a command line at its spaces. Quotes have no special meaning.
 pub(crate) fn words(line: &str) -> Vec<&str> {
     line.split(' ').collect()
 }

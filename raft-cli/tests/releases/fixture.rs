@@ -12,7 +12,7 @@ use xtask_fixtures::free_ports::addresses;
 use crate::common::wait_until;
 
 /// The name of the data directory in a fixture.
-pub(super) const DATA: &str = "data";
+pub(super) const DATA_DIR: &str = "data";
 
 pub(super) struct Fixture(TempDir);
 
@@ -46,7 +46,7 @@ impl Fixture {
 
     /// The settings of a single node in this directory. Its entries stay in the log.
     pub(super) fn config(&self, directory: &str) -> NodeConfig {
-        // The membership keeps this address. A real port could later be that of another test.
+        // The membership stores this address. A real port could later belong to another test.
         let mut config = NodeConfig::new(1, self.path(directory), [(1, "127.0.0.1:1")]);
         config.listen = addresses(1)[&1].clone();
         config.election_timeout = Duration::from_millis(500);
@@ -57,13 +57,14 @@ impl Fixture {
 
     /// The settings with which the node soon replaces its entries by a snapshot.
     pub(super) fn compacting_config(&self) -> NodeConfig {
-        let mut config = self.config(DATA);
+        let mut config = self.config(DATA_DIR);
         config.snapshot_every = 5;
         config.snapshot_tail = 0;
         config
     }
 
-    /// Waits for a file in the data directory whose name contains `part`. Returns the last one.
+    /// Waits for a file in the data directory whose name contains `substring`. Returns the last
+    /// such file.
     pub(super) fn data_file(&self, part: &str) -> PathBuf {
         let is_wanted = |file: &PathBuf| {
             let name = file.file_name().unwrap().to_str().unwrap();
@@ -72,13 +73,13 @@ impl Fixture {
 
         let mut found = None;
         wait_until(&format!("a file has {part} in its name"), || {
-            found = files_in(&self.path(DATA)).into_iter().rfind(is_wanted);
+            found = files_in(&self.path(DATA_DIR)).into_iter().rfind(is_wanted);
             found.is_some()
         });
         found.unwrap()
     }
 
-    /// Saves what this version answers, as JSON lines.
+    /// Saves the replies of this version as JSON lines.
     pub(super) fn record(&self, name: &str, replies: &[Value]) {
         let lines: Vec<_> = replies.iter().map(Value::to_string).collect();
         fs::write(self.path(name), lines.join("\n") + "\n").unwrap();

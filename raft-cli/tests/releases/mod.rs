@@ -1,9 +1,9 @@
 //! The data directories and backups of all releases stay readable.
 //!
 //! `fixtures` has a folder for each release, and in it one for each kind of state. A fixture has a
-//! data directory with a snapshot and later entries, a backup, and what the release has answered
-//! about their content. This commit must answer the same. If it does not, change the code, and never
-//! the fixture. `docs/compatibility.md` says how to add those of a new release.
+//! data directory with a snapshot and later entries, a backup, and that release's replies to reads
+//! of their content. This commit must give the same replies. If it does not, change the code, and
+//! never the fixture. `docs/compatibility.md` says how to add the fixtures of a new release.
 
 mod fixture;
 mod sqlite;
@@ -14,14 +14,14 @@ use std::path::{Path, PathBuf};
 
 use self::fixture::{Fixture, copy_tree, files_in};
 
-/// If this variable is set, the new fixtures are kept as those of this version.
+/// The environment variable that saves the newly written fixtures as this version's fixtures.
 const KEEP: &str = "KEEP_FIXTURES";
 
 fn folder() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/releases/fixtures")
 }
 
-/// The fixtures with this name, of all releases.
+/// Returns a copy of the fixture with this name from each release.
 fn released(name: &str) -> Vec<Fixture> {
     let releases = files_in(&folder());
     for version in ["0.1.0", env!("CARGO_PKG_VERSION")] {

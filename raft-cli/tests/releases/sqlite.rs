@@ -1,12 +1,12 @@
 //! An SQLite database as after a power cut: some rows are in its main file, some in its WAL, and
-//! some only in the log. Those must get the same times and random numbers as at first.
+//! some only in the log. A replay must give those rows their original times and random numbers.
 
 use std::fs;
 
 use raft_sqlite::{Error, Sqlite};
 use serde_json::Value;
 
-use super::fixture::{DATA, Fixture, copy_tree};
+use super::fixture::{DATA_DIR, Fixture, copy_tree};
 use crate::sqlite::{start, stop};
 
 const MIGRATIONS: [&str; 3] = [
@@ -16,14 +16,14 @@ const MIGRATIONS: [&str; 3] = [
     "CREATE VIRTUAL TABLE words USING fts5(body);
     CREATE TRIGGER added AFTER INSERT ON notes BEGIN INSERT INTO words VALUES (new.body); END",
 ];
-const ROWS: &str = "rows.jsonl";
+const ROWS_FILE: &str = "rows.jsonl";
 
 pub(super) async fn write() -> Fixture {
     let fixture = Fixture::empty();
-    let database = fixture.path(DATA).join("database");
+    let database = fixture.path(DATA_DIR).join("database");
     let earlier = fixture.path("earlier");
 
-    // No migration comes later, because another version of SQLite would refuse to run it.
+    // All migrations precede the snapshot, because another SQLite version would not replay them.
     let db = start(fixture.compacting_config()).await;
     db.migrate(&MIGRATIONS).await.unwrap();
     for _ in 0..10 {
@@ -32,7 +32,7 @@ pub(super) async fn write() -> Fixture {
     fixture.data_file(".snap");
     stop(&db).await;
 
-    let db = start(fixture.config(DATA)).await;
+    let db = start(fixture.config(DATA_DIR)).await;
     insert(&db, "in the WAL").await;
     copy_tree(&database, &earlier);
     fs::remove_file(earlier.join("data.sqlite-shm")).unwrap();
@@ -40,7 +40,7 @@ pub(super) async fn write() -> Fixture {
 
     insert_in_vain(&db).await;
     insert(&db, "in the log").await;
-    fixture.record(ROWS, &rows(&db).await);
+    fixture.record(ROWS_FILE, &rows(&db).await);
     db.backup(fixture.backup()).await.unwrap();
     stop(&db).await;
 
@@ -53,11 +53,11 @@ pub(super) async fn check(fixture: &Fixture) {
     let restored = fixture.config("restored");
     raft_sqlite::restore(&restored, fixture.backup()).unwrap();
 
-    for config in [fixture.config(DATA), restored] {
+    for config in [fixture.config(DATA_DIR), restored] {
         let db = start(config).await;
-        fixture.assert_recorded(ROWS, &rows(&db).await);
+        fixture.assert_recorded(ROWS_FILE, &rows(&db).await);
 
-        // They would fail if they ran again.
+        // The migrations would fail if they ran again.
         db.migrate(&MIGRATIONS).await.unwrap();
         insert(&db, "after the upgrade").await;
         stop(&db).await;
@@ -70,7 +70,7 @@ async fn insert(db: &Sqlite, body: &str) {
     db.execute(sql, params).await.unwrap();
 }
 
-/// A replay must reject this write again.
+/// Sends a write that exceeds its step limit. A replay must reject this write again.
 async fn insert_in_vain(db: &Sqlite) {
     let sql = "INSERT INTO notes (body, weight) VALUES ('in vain', length(zeroblob(1000000)))";
     let result = db.step_limit(20_000).execute(sql, ()).await;

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use raft_node::{NodeConfig, Replicated, State};
 use serde::{Deserialize, Serialize};
 
-use super::fixture::{DATA, Fixture};
+use super::fixture::{DATA_DIR, Fixture};
 use crate::common::WAIT_TIMEOUT;
 
 #[derive(Default, Serialize, Deserialize)]
@@ -43,7 +43,7 @@ impl State for List {
     }
 }
 
-/// A fixture has these three times.
+/// One item of each kind. A fixture contains these items three times.
 fn items() -> Vec<Item> {
     vec![
         Item::Unit,
@@ -71,7 +71,7 @@ pub(super) async fn write() -> Fixture {
     fixture.data_file(".snap");
     stop(list).await;
 
-    let list = start(fixture.config(DATA)).await;
+    let list = start(fixture.config(DATA_DIR)).await;
     push_items(&list).await;
     list.backup(fixture.backup()).await.unwrap();
     stop(list).await;
@@ -83,14 +83,18 @@ pub(super) async fn check(fixture: &Fixture) {
     let restored = fixture.config("restored");
     raft_node::restore(&restored, fixture.backup()).unwrap();
 
-    // If a node cannot read these, it repairs itself from its log, and has the right content too.
+    // A node that cannot read these files would rebuild them from its log, and still have the right
+    // content. So check that they stay unchanged.
     let files = [fixture.data_file("members"), fixture.data_file(".snap")];
     let read_files = || files.each_ref().map(|file| fs::read(file).ok());
     let before = read_files();
 
-    for config in [fixture.config(DATA), restored] {
+    for config in [fixture.config(DATA_DIR), restored] {
         let list = start(config).await;
-        assert_eq!(list.read(|it| it.items.clone()).await.unwrap(), expected);
+        assert_eq!(
+            list.read(|state| state.items.clone()).await.unwrap(),
+            expected
+        );
         assert_eq!(list.apply(Item::Unit).await.unwrap(), expected.len() + 1);
         stop(list).await;
     }

@@ -1,4 +1,4 @@
-//! The store, with a history, leases, users and large values.
+//! Writes and checks the fixtures of the store, with a history, leases, users and large values.
 
 use std::fs::{self, File, Permissions};
 use std::io::Write;
@@ -16,30 +16,31 @@ use raft_node_machine::wire::encode_snapshot_head;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
-use super::fixture::{DATA, Fixture};
+use super::fixture::{DATA_DIR, Fixture};
 use crate::common::{Ran, WAIT_TIMEOUT, command, run, wait_until, words};
 
-const CONTENT: &str = "content.jsonl";
-const HISTORY: &str = "history.jsonl";
+const CONTENT_FILE: &str = "content.jsonl";
+const HISTORY_FILE: &str = "history.jsonl";
 /// The file with the token of the user `early`.
-const TOKEN: &str = "token";
+const TOKEN_FILE: &str = "token";
 
-/// A store whose snapshot contains everything.
+/// Writes the fixture of a store whose snapshot contains all its data.
 pub(super) async fn write_in_memory() -> Fixture {
     let fixture = Fixture::empty();
     fill(&fixture, fixture.compacting_config().into()).await;
     fixture
 }
 
-/// A store whose items are in data files, and whose older changes are only in history files.
+/// Writes the fixture of a store whose items are in data files, and whose older changes are only in
+/// history files.
 pub(super) async fn write_with_files(any_backup: &Path) -> Fixture {
     let fixture = Fixture::empty();
     let empty = tempfile::NamedTempFile::new().unwrap();
     fs::write(&empty, backup_with_short_history(any_backup)).unwrap();
-    restore_into(&fixture.config(DATA), empty.path());
+    restore_into(&fixture.config(DATA_DIR), empty.path());
 
     // A restore creates a large segment. These entries fill it, so that a snapshot removes it.
-    let node = Node::start(fixture.config(DATA).into()).await;
+    let node = Node::start(fixture.config(DATA_DIR).into()).await;
     let large = "x".repeat(fixture.data_file("01.seg").metadata().unwrap().len() as usize / 8);
     for _ in 0..8 {
         run(&mut node.command("put absent - --if-rev 1"), &large).exits(4);
@@ -84,7 +85,7 @@ async fn fill(fixture: &Fixture, compacting: ServerConfig) {
     let oldest = node.admin("put compacted 2")[0]["revision"].take();
     change(&node, "early");
     let token = node.admin("user token early")[0]["token"].take();
-    fs::write(fixture.path(TOKEN), token.as_str().unwrap()).unwrap();
+    fs::write(fixture.path(TOKEN_FILE), token.as_str().unwrap()).unwrap();
     node.admin("access close");
     node.with_token(fixture, "put early/own value").exits(0);
 
@@ -94,11 +95,11 @@ async fn fill(fixture: &Fixture, compacting: ServerConfig) {
     }
     node.stop().await;
 
-    let node = Node::start(fixture.config(DATA).into()).await;
+    let node = Node::start(fixture.config(DATA_DIR).into()).await;
     change(&node, "late");
     node.admin(&format!("compact {oldest}"));
-    fixture.record(CONTENT, &node.content());
-    fixture.record(HISTORY, &node.history());
+    fixture.record(CONTENT_FILE, &node.content());
+    fixture.record(HISTORY_FILE, &node.history());
     node.server.backup(fixture.backup()).await.unwrap();
     node.stop().await;
 }
@@ -142,12 +143,12 @@ fn change(node: &Node, name: &str) {
 }
 
 pub(super) async fn check(fixture: &Fixture) {
-    // First, because a start changes the directory.
+    // Test recovery first, because starting a node changes the directory.
     let recovered = fixture.path("recovered-backup");
     recover_despite_damage(fixture, &recovered);
 
-    let node = Node::start(fixture.config(DATA).into()).await;
-    fixture.assert_recorded(HISTORY, &node.history());
+    let node = Node::start(fixture.config(DATA_DIR).into()).await;
+    fixture.assert_recorded(HISTORY_FILE, &node.history());
     assert_eq!(node.admin("check --files")[0]["members"][0]["damaged"], 0);
     check_content(fixture, node).await;
 
@@ -158,17 +159,18 @@ pub(super) async fn check(fixture: &Fixture) {
     }
 }
 
-/// Only this reads the trailer of a snapshot.
+/// Recovers a backup from a copy with a corrupt snapshot. Only this case reads a snapshot's
+/// trailer.
 fn recover_despite_damage(fixture: &Fixture, backup: &Path) {
     let damaged = Fixture::copy_of(&fixture.path(""));
     let snapshot = File::options().write(true).open(damaged.data_file(".snap"));
     snapshot.unwrap().write_all_at(&[0xff; 4096], 4096).unwrap();
 
-    recover(&[damaged.path(DATA)], backup, false).unwrap();
+    recover(&[damaged.path(DATA_DIR)], backup, false).unwrap();
 }
 
 async fn check_content(fixture: &Fixture, node: Node) {
-    fixture.assert_recorded(CONTENT, &node.content());
+    fixture.assert_recorded(CONTENT_FILE, &node.content());
 
     node.with_token(fixture, "put early/new value").exits(0);
     node.with_token(fixture, "put late/new value").exits(9);
@@ -231,7 +233,7 @@ impl Node {
 
     fn with_token(&self, fixture: &Fixture, line: &str) -> Ran {
         // raft-cli demands this mode, which git does not keep.
-        let file = fixture.path(TOKEN);
+        let file = fixture.path(TOKEN_FILE);
         fs::set_permissions(&file, Permissions::from_mode(0o600)).unwrap();
         run(self.command(line).env("RAFT_TOKEN_FILE", file), "")
     }

@@ -4,29 +4,29 @@
 #[derive(Clone, Copy)]
 pub struct Spread {
     pub median: f64,
-    pub least: f64,
-    pub most: f64,
+    pub min: f64,
+    pub max: f64,
 }
 
 impl Spread {
     pub fn of(values: impl IntoIterator<Item = f64>) -> Spread {
         let mut values: Vec<f64> = values.into_iter().collect();
         values.sort_by(f64::total_cmp);
-        let at = |place: usize| values.get(place).copied().unwrap_or(f64::NAN);
+        let at = |position: usize| values.get(position).copied().unwrap_or(f64::NAN);
         Spread {
             median: at(values.len() / 2),
-            least: at(0),
-            most: at(values.len().wrapping_sub(1)),
+            min: at(0),
+            max: at(values.len().wrapping_sub(1)),
         }
     }
 
-    /// Formats it as `median (minimum–maximum)`, with this many decimal places.
+    /// Formats the values as `median (minimum–maximum)`, with this many decimal places.
     pub fn show(self, digits: usize) -> String {
         let Spread {
             median,
-            least,
-            most,
+            min,
+            max,
         } = self;
-        format!("{median:.digits$} ({least:.digits$}–{most:.digits$})")
+        format!("{median:.digits$} ({min:.digits$}–{max:.digits$})")
     }
 }

@@ -1,5 +1,5 @@
-//! The work for both sides: the commands, a state machine that checks them, and a cluster in one
-//! thread.
+//! The workload for both sides: the commands, a state machine that checks them, and a cluster in
+//! one thread.
 
 use std::hint::black_box;
 
@@ -12,33 +12,32 @@ pub const COMMAND_BYTES: usize = 256;
 pub const BATCH_MAX: usize = 1024;
 /// The most bytes of entries in one message or one apply job.
 pub const MESSAGE_BYTES_MAX: usize = 1 << 20;
-/// The most unanswered appends to a follower.
+/// The most `AppendEntries` in flight to a follower.
 pub const APPENDS_IN_FLIGHT_MAX: usize = 64;
 /// The most bytes of uncommitted proposals.
 pub const UNCOMMITTED_BYTES_MAX: usize = 64 << 20;
-/// The number of entries that stay in the log when it is compacted. This happens at twice this
-/// number.
+/// The number of entries that a compaction keeps. The log is compacted when it has twice as many.
 pub const KEPT_ENTRIES: u64 = 4096;
 /// The shortest election timeout, in ticks.
 pub const ELECTION_TICKS: u32 = 100;
 /// The heartbeat interval, in ticks.
 pub const HEARTBEAT_TICKS: u32 = 10;
 /// The number of batches between two ticks.
-const BATCHES_A_TICK: u32 = 64;
+const BATCHES_PER_TICK: u32 = 64;
 /// The most ticks until a cluster has a leader, and all followers are up to date.
 const TIMEOUT_TICKS: u32 = 10_000;
 
 /// Commands that are created in advance. Each starts with its number, and is used again after
-/// [`Commands::NUMBERS`] others. Proposing one neither copies nor allocates, so only the protocol
-/// is measured.
+/// [`Commands::DISTINCT_COMMANDS`] others. Proposing one neither copies nor allocates, so only the
+/// protocol is measured.
 #[derive(Clone)]
 pub struct Commands {
-    made: Vec<Bytes>,
+    prepared: Vec<Bytes>,
     next: usize,
 }
 
 impl Commands {
-    const NUMBERS: usize = 2 * BATCH_MAX;
+    const DISTINCT_COMMANDS: usize = 2 * BATCH_MAX;
 
     pub fn new() -> Commands {
         let command = |number: usize| {
@@ -47,7 +46,7 @@ impl Commands {
             Bytes::from(bytes)
         };
         Commands {
-            made: (0..Self::NUMBERS).map(command).collect(),
+            prepared: (0..Self::DISTINCT_COMMANDS).map(command).collect(),
             next: 0,
         }
     }
@@ -55,8 +54,8 @@ impl Commands {
     /// Returns the next `count` commands.
     fn take(&mut self, count: usize) -> impl ExactSizeIterator<Item = Bytes> {
         let first = self.next;
-        self.next = (first + count) % Self::NUMBERS;
-        (0..count).map(move |nth| self.made[(first + nth) % Self::NUMBERS].clone())
+        self.next = (first + count) % Self::DISTINCT_COMMANDS;
+        (0..count).map(move |nth| self.prepared[(first + nth) % Self::DISTINCT_COMMANDS].clone())
     }
 }
 
@@ -74,7 +73,7 @@ impl Applied {
         assert_eq!(index, self.index + 1, "an entry is applied out of order");
         self.index = index;
         if let Some((number, rest)) = command.split_first_chunk::<8>() {
-            let expected = self.commands % Commands::NUMBERS as u64;
+            let expected = self.commands % Commands::DISTINCT_COMMANDS as u64;
             assert_eq!(u64::from_le_bytes(*number), expected, "another command");
             black_box(rest);
             self.commands += 1;
@@ -87,13 +86,13 @@ pub trait Node: Sized {
     type Message;
 
     /// Creates a new cluster without a leader. The nodes are numbered from 1.
-    fn found(nodes: u64) -> Result<Vec<Self>>;
+    fn bootstrap_cluster(nodes: u64) -> Result<Vec<Self>>;
     fn tick(&mut self);
-    fn leads(&self) -> bool;
+    fn is_leader(&self) -> bool;
     fn propose(&mut self, commands: impl ExactSizeIterator<Item = Bytes>) -> Result<()>;
     fn receive(&mut self, message: Self::Message) -> Result<()>;
-    /// Does everything that the node asks for. Afterwards, it only waits for other nodes.
-    fn carry_out(&mut self, send: impl FnMut(u64, Self::Message)) -> Result<()>;
+    /// Runs all pending effects of the node: sends, persists and applies.
+    fn run_effects(&mut self, send: impl FnMut(u64, Self::Message)) -> Result<()>;
     fn applied(&self) -> Applied;
 }
 
@@ -109,7 +108,7 @@ pub struct Cluster<N: Node> {
 impl<N: Node> Cluster<N> {
     /// Creates a cluster that has a leader and is idle.
     pub fn new(nodes: u64, commands: &Commands) -> Result<Cluster<N>> {
-        let nodes = N::found(nodes)?;
+        let nodes = N::bootstrap_cluster(nodes)?;
         let mut cluster = Cluster {
             inboxes: nodes.iter().map(|_| Vec::new()).collect(),
             nodes,
@@ -119,9 +118,9 @@ impl<N: Node> Cluster<N> {
         };
         for _ in 0..TIMEOUT_TICKS {
             cluster.tick()?;
-            if let Some(leader) = cluster.nodes.iter().position(N::leads) {
+            if let Some(leader) = cluster.nodes.iter().position(N::is_leader) {
                 cluster.leader = leader;
-                cluster.calm()?;
+                cluster.wait_until_applied()?;
                 return Ok(cluster);
             }
         }
@@ -129,15 +128,15 @@ impl<N: Node> Cluster<N> {
     }
 
     /// Proposes one batch, and waits until the leader has applied it.
-    pub fn batch(&mut self, count: usize) -> Result<()> {
+    pub fn commit_batch(&mut self, count: usize) -> Result<()> {
         self.batches += 1;
-        if self.batches.is_multiple_of(BATCHES_A_TICK) {
+        if self.batches.is_multiple_of(BATCHES_PER_TICK) {
             self.tick()?;
         }
         let leader = &mut self.nodes[self.leader];
         let wanted = leader.applied().commands + count as u64;
         leader.propose(self.commands.take(count))?;
-        self.carry_out(self.leader)?;
+        self.run_effects(self.leader)?;
         self.deliver()?;
         let applied = self.nodes[self.leader].applied().commands;
         ensure!(
@@ -149,23 +148,23 @@ impl<N: Node> Cluster<N> {
 
     /// Lets a tick pass on every node, and delivers all messages.
     fn tick(&mut self) -> Result<()> {
-        for at in 0..self.nodes.len() {
-            self.nodes[at].tick();
-            self.carry_out(at)?;
+        for position in 0..self.nodes.len() {
+            self.nodes[position].tick();
+            self.run_effects(position)?;
         }
         self.deliver()
     }
 
     /// Waits until every node has applied everything, and checks that the leader is still the same.
-    pub fn calm(&mut self) -> Result<Applied> {
+    pub fn wait_until_applied(&mut self) -> Result<Applied> {
         for _ in 0..TIMEOUT_TICKS {
             let leader = self.nodes[self.leader].applied();
-            let level = |node: &N| {
+            let is_caught_up = |node: &N| {
                 let own = node.applied();
                 (own.index, own.commands) == (leader.index, leader.commands)
             };
-            if leader.index > 0 && self.nodes.iter().all(level) {
-                ensure!(self.nodes[self.leader].leads(), "the leader was deposed");
+            if leader.index > 0 && self.nodes.iter().all(is_caught_up) {
+                ensure!(self.nodes[self.leader].is_leader(), "the leader was deposed");
                 return Ok(leader);
             }
             self.tick()?;
@@ -173,9 +172,9 @@ impl<N: Node> Cluster<N> {
         anyhow::bail!("the followers did not catch up in {TIMEOUT_TICKS} ticks")
     }
 
-    fn carry_out(&mut self, at: usize) -> Result<()> {
+    fn run_effects(&mut self, position: usize) -> Result<()> {
         let inboxes = &mut self.inboxes;
-        self.nodes[at].carry_out(|to, message| {
+        self.nodes[position].run_effects(|to, message| {
             if let Some(inbox) = inboxes.get_mut(to as usize - 1) {
                 inbox.push(message);
             }
@@ -185,24 +184,24 @@ impl<N: Node> Cluster<N> {
     /// Delivers messages until there are none. Each node first receives all of its messages, and
     /// then handles the effects.
     fn deliver(&mut self) -> Result<()> {
-        let mut at = 0;
+        let mut position = 0;
         let mut empty = 0;
         while empty < self.nodes.len() {
-            if self.inboxes[at].is_empty() {
+            if self.inboxes[position].is_empty() {
                 empty += 1;
             } else {
                 empty = 0;
-                let mut inbox = std::mem::take(&mut self.inboxes[at]);
+                let mut inbox = std::mem::take(&mut self.inboxes[position]);
                 for message in inbox.drain(..) {
-                    self.nodes[at]
+                    self.nodes[position]
                         .receive(message)
                         .context("a message was refused")?;
                 }
                 // Reuses the buffer. No node sends messages to itself.
-                self.inboxes[at] = inbox;
-                self.carry_out(at)?;
+                self.inboxes[position] = inbox;
+                self.run_effects(position)?;
             }
-            at = (at + 1) % self.nodes.len();
+            position = (position + 1) % self.nodes.len();
         }
         Ok(())
     }

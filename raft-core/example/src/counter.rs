@@ -135,12 +135,16 @@ impl Node {
         let text = String::from_utf8_lossy(&request.frame.body);
         if text == "get" {
             match self.raft.read() {
-                Ok(id) => drop(self.reads.insert(id, request)),
+                Ok(id) => {
+                    self.reads.insert(id, request);
+                }
                 Err(error) => reply(Some(request), format!("refused: {error}")),
             }
         } else if let Ok(amount) = text.parse::<u64>() {
             match self.raft.propose(vec![to_stdvec(&amount)?.into()]) {
-                Ok(ids) => drop(self.proposed.insert(ids.first, request)),
+                Ok(ids) => {
+                    self.proposed.insert(ids.first, request);
+                }
                 Err(error) => reply(Some(request), format!("refused: {error}")),
             }
         } else {
@@ -183,7 +187,9 @@ impl Node {
 
     fn run(&mut self, effect: Effect) -> Result<()> {
         match effect {
-            Effect::Send(envelope) => drop(self.send(&envelope, None)?),
+            Effect::Send(envelope) => {
+                self.send(&envelope, None)?;
+            }
             Effect::Persist(job) => {
                 self.storage.persist(&job)?;
                 self.raft.persisted(job.id)?;

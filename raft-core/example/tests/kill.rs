@@ -97,7 +97,7 @@ impl Cluster {
 struct History {
     /// The replies to acknowledged writes.
     totals: Vec<u64>,
-    /// The number of writes that were sent and not refused.
+    /// The number of writes that were sent and not rejected.
     writes: u64,
     /// The node that has acknowledged the last write.
     leader: usize,

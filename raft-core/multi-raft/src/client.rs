@@ -1,4 +1,4 @@
-//! Uses the counters, and decides where their replicas are.
+//! The client: reads and increments counters, creates groups, and moves their replicas.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -17,7 +17,7 @@ use crate::protocol::{
 /// How long a request may take, with all its attempts.
 const TIMEOUT: Duration = Duration::from_secs(30);
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(5);
-const PAUSE: Duration = Duration::from_millis(100);
+const RETRY_PAUSE: Duration = Duration::from_millis(100);
 const CREATIONS_AT_ONCE: usize = 100;
 
 /// A client of all hosts. Only [`increment`](Self::increment) is unsafe to repeat after an error.
@@ -52,7 +52,8 @@ impl Client {
             .await
     }
 
-    /// A group begins with one voter, so the hosts need not agree on a first membership.
+    /// Creates a group with three replicas. It begins with one voter, so the hosts need not agree
+    /// on an initial membership.
     async fn create(&self, group: GroupId) -> Result<()> {
         let [first, second, third] = [0, 1, 2].map(|step| NodeId((group + step) % 3 + 1));
         self.ask_host(first, Request::Create(group)).await?;
@@ -70,8 +71,8 @@ impl Client {
         Ok(())
     }
 
-    /// Adds the new replica before it removes the old one. Move a group only from one client at a
-    /// time, and repeat a move that has failed.
+    /// Moves a replica: adds the new one, then removes the old one. Move a group only from one
+    /// client at a time, and repeat a move that has failed.
     pub async fn move_replica(&self, group: GroupId, from: NodeId, to: NodeId) -> Result<()> {
         ensure!(
             from != to && self.0.contains_key(&from),
@@ -89,14 +90,14 @@ impl Client {
         Ok(())
     }
 
-    /// Returns the new count. After an error, the counter may have been incremented.
+    /// Increments a counter, and returns the new count. After an error, the outcome is unknown.
     pub async fn increment(&self, group: GroupId) -> Result<u64> {
-        count_in(self.ask_group(group, GroupRequest::Increment).await?)
+        expect_count(self.ask_group(group, GroupRequest::Increment).await?)
     }
 
-    /// A linearizable read.
+    /// Reads the counter of a group. The read is linearizable.
     pub async fn get(&self, group: GroupId) -> Result<u64> {
-        count_in(self.ask_group(group, GroupRequest::Get).await?)
+        expect_count(self.ask_group(group, GroupRequest::Get).await?)
     }
 
     pub async fn status(&self, host: NodeId) -> Result<HostStatus> {
@@ -114,7 +115,8 @@ impl Client {
         ask_any(&[endpoint], request).await
     }
 
-    /// A real service would remember where each group has its leader.
+    /// Sends a request to each host until the group's leader serves it. A real service would cache
+    /// the leader of each group.
     async fn ask_group(&self, group: GroupId, request: GroupRequest) -> Result<Response> {
         ask_any(
             &Vec::from_iter(self.0.values()),
@@ -124,7 +126,7 @@ impl Client {
     }
 }
 
-fn count_in(response: Response) -> Result<u64> {
+fn expect_count(response: Response) -> Result<u64> {
     match response {
         Response::Count(count) => Ok(count),
         other => bail!("expected a count, but got {other:?}"),
@@ -139,10 +141,10 @@ async fn ask_any(endpoints: &[&Endpoint], request: Request) -> Result<Response> 
         let mut reasons = Vec::new();
         for endpoint in endpoints {
             match endpoint.ask(request).await {
-                Response::Retry(why) => reasons.push(why),
+                Response::Retry(reason) => reasons.push(reason),
                 Response::Unknown if may_repeat => reasons.push("no response".into()),
                 Response::Unknown => bail!("the outcome is unknown"),
-                Response::Refused(why) => bail!(why),
+                Response::Rejected(reason) => bail!(reason),
                 response => return Ok(response),
             }
         }
@@ -152,7 +154,7 @@ async fn ask_any(endpoints: &[&Endpoint], request: Request) -> Result<Response> 
             "{request:?} has timed out: {}",
             reasons.join("; ")
         );
-        sleep(PAUSE).await;
+        sleep(RETRY_PAUSE).await;
     }
 }
 
@@ -169,7 +171,7 @@ impl Endpoint {
         };
         match result {
             Ok(frame) => postcard::from_bytes(&frame.body).unwrap_or(Response::Unknown),
-            Err(RequestError::NotSent(why)) => Response::retry(why),
+            Err(RequestError::NotSent(reason)) => Response::retry(reason),
             Err(_) => Response::Unknown,
         }
     }

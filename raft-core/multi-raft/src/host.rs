@@ -107,7 +107,7 @@ impl Host {
         }
     }
 
-    /// The replica of a group, for an input.
+    /// Returns the replica of a group, and marks the group so that its effects are run.
     fn touch(&mut self, group: GroupId) -> Option<&mut Replica> {
         self.touched.insert(group);
         Some(self.replicas.get_mut(&group)?)
@@ -121,7 +121,7 @@ impl Host {
             return Ok(());
         };
 
-        self.network.note_heard(&batch);
+        self.network.record_received(&batch);
         for message in batch.messages {
             if let Ok((group, message)) = from_bytes(&message)
                 && let Some(replica) = self.touch(group)
@@ -142,14 +142,14 @@ impl Host {
                 None => Response::retry("the host has no replica of this group"),
             },
             Ok(Request::Create(0) | Request::Join(0)) => {
-                Response::Refused("the first group is 1".into())
+                Response::Rejected("the first group is 1".into())
             }
             Ok(Request::Create(group)) => self.create(group)?,
             Ok(Request::Join(group)) => self.join(group)?,
             Ok(Request::Find(group)) => Response::Member(self.member_of(group)),
             Ok(Request::Delete(group, member)) => self.delete(group, member)?,
             Ok(Request::Status) => Response::Status(self.status()),
-            Err(error) => Response::Refused(error.to_string()),
+            Err(error) => Response::Rejected(error.to_string()),
         };
         response.send_to(&client);
         Ok(())
@@ -201,9 +201,9 @@ impl Host {
         HostStatus {
             replicas: replicas().count(),
             leaders: replicas()
-                .filter(|it| it.raft.role() == RoleName::Leader)
+                .filter(|replica| replica.raft.role() == RoleName::Leader)
                 .count(),
-            awake: replicas().filter(|it| it.is_awake()).count(),
+            awake: replicas().filter(|replica| replica.is_awake()).count(),
         }
     }
 }

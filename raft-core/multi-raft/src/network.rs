@@ -11,7 +11,7 @@ use crate::protocol::{BATCH, Batch, GroupId, GroupMessage, Hosts, encode, handsh
 const HEARTBEAT_TICKS: u64 = 20;
 /// A host that is silent for this long counts as dead.
 const SILENCE_TICKS: u64 = 100;
-/// Even this many of the largest appends fit into a frame.
+/// The most messages in a batch. Even this many of the largest `AppendEntries` fit into a frame.
 const MESSAGES_PER_BATCH: usize = 1024;
 
 pub(crate) struct Network {
@@ -19,7 +19,7 @@ pub(crate) struct Network {
     process: u64,
     remotes: BTreeMap<NodeId, Remote>,
     ticks: u64,
-    has_changed: bool,
+    has_liveness_changed: bool,
 }
 
 /// Another host.
@@ -28,7 +28,7 @@ struct Remote {
     outbox: Vec<Vec<u8>>,
     sent_at: u64,
     heard_at: u64,
-    /// None while the host counts as dead.
+    /// The random id of the host's current process. `None` while the host counts as dead.
     process: Option<u64>,
 }
 
@@ -56,7 +56,7 @@ impl Network {
             process: fastrand::u64(..),
             remotes,
             ticks: 0,
-            has_changed: false,
+            has_liveness_changed: false,
         };
         Ok((network, Inbox::new(listener)))
     }
@@ -89,9 +89,9 @@ impl Network {
         }
     }
 
-    pub fn note_heard(&mut self, batch: &Batch) {
+    pub fn record_received(&mut self, batch: &Batch) {
         if let Some(remote) = self.remotes.get_mut(&batch.from) {
-            self.has_changed |= remote.process != Some(batch.process);
+            self.has_liveness_changed |= remote.process != Some(batch.process);
             remote.process = Some(batch.process);
             remote.heard_at = self.ticks;
         }
@@ -109,9 +109,9 @@ impl Network {
         for remote in self.remotes.values_mut() {
             if remote.process.is_some() && self.ticks >= remote.heard_at + SILENCE_TICKS {
                 remote.process = None;
-                self.has_changed = true;
+                self.has_liveness_changed = true;
             }
         }
-        std::mem::take(&mut self.has_changed)
+        std::mem::take(&mut self.has_liveness_changed)
     }
 }

@@ -1,4 +1,4 @@
-//! What hosts and clients send each other, encoded with postcard.
+//! The messages between hosts and clients, encoded with postcard.
 
 use std::collections::BTreeMap;
 
@@ -22,7 +22,7 @@ pub(crate) struct Batch {
     pub from: NodeId,
     /// A random number for each start of the sender.
     pub process: u64,
-    /// Each is a [`GroupId`] with a [`GroupMessage`]. They are encoded one by one, so that the
+    /// Pairs of a [`GroupId`] and a [`GroupMessage`]. They are encoded one by one, so that the
     /// receiver can skip a message of a newer raft-core.
     pub messages: Vec<Vec<u8>>,
 }
@@ -68,7 +68,7 @@ pub(crate) enum Response {
     Retry(String),
     /// The request may or may not have been carried out.
     Unknown,
-    Refused(String),
+    Rejected(String),
 }
 
 /// How many replicas a host has, how many of them lead, and how many are awake.
@@ -80,8 +80,8 @@ pub struct HostStatus {
 }
 
 impl Response {
-    pub fn retry(why: impl ToString) -> Self {
-        Self::Retry(why.to_string())
+    pub fn retry(reason: impl ToString) -> Self {
+        Self::Retry(reason.to_string())
     }
 
     pub fn send_to(self, client: &Incoming) {
@@ -94,7 +94,7 @@ pub(crate) fn encode(value: &impl Serialize) -> Vec<u8> {
     postcard::to_stdvec(value).expect("postcard supports all these types")
 }
 
-/// What a host says in the handshake. A client has the id 0.
+/// The identity that a host sends in the handshake. A client has the id 0.
 pub(crate) fn handshake(me: NodeId) -> Local {
     let mut local = Local::new(Versions::only(1), ProcessIdentity::default());
     local.identity.node = me.0;

@@ -35,7 +35,7 @@ enum Activity {
     Asleep,
 }
 
-/// What a client waits for.
+/// The event that a client's request waits for.
 #[derive(PartialEq, Eq, Hash)]
 enum Awaited {
     Commit(ProposalId),
@@ -43,7 +43,8 @@ enum Awaited {
     Read(ReadId),
 }
 
-/// Each limit is for one group. With the defaults, the caches of 1,000 groups could take 16 GiB.
+/// The configuration of one group, with low limits. With the defaults, the caches of 1,000 groups
+/// could take 16 GiB.
 fn config() -> Config {
     let mut config = Config::new(fastrand::u64(..));
     config.log_cache_bytes_max = 256;
@@ -60,7 +61,8 @@ fn config() -> Config {
 }
 
 impl Replica {
-    /// Starts the replica, if the group is placed on this host. Sync the log before its first effect.
+    /// Starts the replica, if the group is placed on this host. Sync the log before running the
+    /// replica's first effect.
     pub fn start(node: NodeId, mut storage: GroupStorage) -> Result<Option<Self>> {
         let placement = storage.placement()?;
         let Some(Placement::Created(incarnation) | Placement::Joined(incarnation)) = placement
@@ -106,12 +108,12 @@ impl Replica {
             }
             GroupRequest::AddVoter(_) => self.confirm_membership(),
             GroupRequest::RemoveHost(host) => {
-                let found = self
+                let member_on_host = self
                     .raft
                     .membership()
                     .members()
                     .find(|(id, _)| id.node == host);
-                match found {
+                match member_on_host {
                     Some((member, _)) => Err(self.change_membership(ChangeStep::Remove(member))),
                     None => self.confirm_membership(),
                 }
@@ -119,12 +121,14 @@ impl Replica {
         };
 
         match awaited {
-            Ok(awaited) => drop(self.clients.insert(awaited, client)),
+            Ok(awaited) => {
+                self.clients.insert(awaited, client);
+            }
             Err(response) => response.send_to(&client),
         }
     }
 
-    /// The client asks again until the membership is as it wants.
+    /// Proposes a membership change. The client retries until the membership has the wanted form.
     fn change_membership(&mut self, step: ChangeStep) -> Response {
         let seen = self.raft.status().membership_at;
         match self
@@ -136,7 +140,8 @@ impl Replica {
         }
     }
 
-    /// A deposed leader may have an old membership, so a quorum has to confirm this one by a read.
+    /// Confirms the committed membership with a linearizable read, because a deposed leader may
+    /// have an outdated membership.
     fn confirm_membership(&mut self) -> Result<Awaited, Response> {
         let status = self.raft.status();
         let is_final = status.membership_at.index <= status.commit && !status.membership.is_joint();
@@ -172,7 +177,7 @@ impl Replica {
         Ok(())
     }
 
-    /// Does all that the core asks for. Returns whether a job waits for the sync of the log.
+    /// Runs all pending effects. Returns whether a job waits for the sync of the log.
     pub fn run_effects(&mut self, network: &mut Network) -> Result<bool> {
         while let Some(effect) = self.raft.next_effect() {
             self.run(effect, network)?;
@@ -207,7 +212,8 @@ impl Replica {
             }
             Effect::SendSnapshot(envelope) => {
                 if let Message::SnapshotRequest { id, .. } = envelope.message {
-                    // A snapshot on demand has the present state. If it is lost, the core asks again.
+                    // A snapshot on demand has the current state. If the message is lost, the core
+                    // asks again.
                     let state = encode(&self.count);
                     network.send(
                         envelope.to.node,
@@ -258,7 +264,7 @@ impl Replica {
     }
 }
 
-/// Sleeping.
+/// Hibernation of idle groups.
 impl Replica {
     pub fn is_awake(&self) -> bool {
         self.activity != Activity::Asleep
@@ -315,7 +321,8 @@ impl Replica {
         self.activity = Activity::Asleep;
     }
 
-    /// A follower that stays awake soon starts a pre-vote, and that wakes its leader.
+    /// Puts a follower to sleep if it is up to date. A follower that stays awake soon starts a
+    /// pre-vote, which wakes its leader.
     fn follow_into_sleep(&mut self, last: LogId) {
         let is_current = self.raft.term() == last.term && self.raft.commit() == last.index;
         if is_current && self.raft.leader().is_some() && self.clients.is_empty() {

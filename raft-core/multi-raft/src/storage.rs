@@ -15,14 +15,14 @@ use serde::{Deserialize, Serialize};
 
 use crate::protocol::{GroupId, encode};
 
-/// The key is a group, and a number within that group.
+/// A redb table whose key is a group id and a number within that group.
 type Table = TableDefinition<'static, (GroupId, u64), &'static [u8]>;
 
-/// By index.
+/// The log entries, by index.
 const ENTRIES: Table = Table::new("entries");
 /// The states of snapshots, by their last index.
 const STATES: Table = Table::new("states");
-/// By the three numbers below.
+/// Each group's identity, hard state and snapshot metadata, under the three keys below.
 const METADATA: Table = Table::new("metadata");
 const IDENTITY: u64 = 0;
 const HARD_STATE: u64 = 1;

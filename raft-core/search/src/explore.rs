@@ -1,5 +1,5 @@
-//! The search itself. It first looks for violations without faults, then with one, and so on. Each
-//! part is breadth-first, so the path to a violation is short.
+//! The state space exploration. It first looks for violations without faults, then with one, and so
+//! on. Each part is breadth-first, so the path to a violation is short.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
@@ -31,7 +31,7 @@ pub struct Broken {
 struct Seen {
     prints: Vec<u64>,
     from: Vec<u32>,
-    /// A hash table of all fingerprints. 0 marks a free place.
+    /// A hash table of all fingerprints. 0 marks a free slot.
     table: Vec<u64>,
 }
 

@@ -5,13 +5,13 @@
 //! cargo xtask search                   all searches that are too long for CI
 //! cargo xtask search --bound combined  three terms, three messages, a crash and a repeated message
 //! cargo xtask search --bound ci        small searches, and a comparison with complete ones
-//! cargo xtask mutants                     deliberate bugs, which the search must find
+//! cargo xtask mutants                  the mutation tests, some of which use the search
 //! ```
 //!
 //! A state consists of the nodes with their disks and pending writes, the messages in flight, and a
 //! history: who led, and what was committed (`safety.rs`). From each state, the search tries every
 //! possible action (`world.rs`). A message arrives, once or repeatedly, or is lost. A write becomes
-//! durable. A node crashes after some of its writes have reached the disk, and restarts. Damage
+//! durable. A node crashes after some of its writes have reached the disk, and restarts. Corruption
 //! shortens its log, or its disk is rolled back. An election timeout passes. A leader accepts a
 //! command or a membership change.
 //!
@@ -48,8 +48,9 @@
 //!   (`raft-core/src/test_hooks/canonical.rs`). Responses to earlier boots, terms or campaigns have
 //!   no effect, and are lost at once.
 //! - **Duplicates.** Two copies of a message are the same as one that arrives twice.
-//! - **Appends.** Each has one entry, and only one is in flight to each follower. Applying takes no
-//!   time. Leadership transfers and snapshots are not included. The random tests cover them.
+//! - **`AppendEntries`.** Each message has one entry, and only one is in flight to each follower.
+//!   Applying takes no time. Leadership transfers and snapshots are not included. The random tests
+//!   cover them.
 //!
 //! # Which states the search skips
 //!
@@ -63,15 +64,15 @@
 //!   more.
 //! - **Fewer faults.** A state is skipped if it was reached with fewer crashes or repeated
 //!   messages. So a printed path has the lowest number of faults, not of steps.
-//! - **Leader contact.** A voter that hears a leader ignores vote requests, as if they were lost.
-//!   So followers always count as not having heard one. A leader counts as silent when a vote
-//!   request deposes it, when it supports another candidate, or when its own entries are not
+//! - **Leader contact.** A voter that hears a leader ignores `RequestVote` messages, as if they
+//!   were lost. So followers always count as not having heard one. A leader counts as silent when a
+//!   `RequestVote` deposes it, when it supports another candidate, or when its own entries are not
 //!   durable yet.
 //! - **Later terms.** A response with a later term tells only this term. So a node can learn any
 //!   term on another disk at any time (`Action::Hear`), and messages without another effect are
 //!   lost at once. The core confirms that they have none (`dead.rs`). Searches with rollbacks,
 //!   lost disks or membership changes use neither this reduction nor the next one.
-//! - **Refused votes.** A candidate that was refused does the same as one that still waits.
+//! - **Rejected votes.** A candidate that was rejected does the same as one that still waits.
 //!
 //! `quotient.rs` compares this with a search that visits every state. `cargo xtask search --bound
 //! ci` runs it with small limits.

@@ -24,8 +24,8 @@ pub fn member(node: usize) -> MemberId {
     }
 }
 
-/// Settings for the search. Disks may be arbitrarily slow, and only one append with one entry is in
-/// flight at a time.
+/// Settings for the search. Disks may be arbitrarily slow, and only one `AppendEntries` with one
+/// entry is in flight at a time.
 pub fn config() -> Config {
     let mut config = Config::new(0);
     config.election_timeout_ticks = TIMEOUT;
@@ -37,7 +37,7 @@ pub fn config() -> Config {
     config.inflight_appends_max = 1;
     // Entries that are durable and applied are read from disk, as after a restart.
     config.log_cache_bytes_max = 1;
-    // This kind applies the same entries as the other one, but sooner.
+    // A state machine in memory applies the same entries as one on disk, but sooner.
     config.state_machine = raft_core::StateMachineKind::InMemory;
     config
 }
@@ -81,7 +81,7 @@ impl Disk {
     }
 }
 
-/// A node. Equal ones are stored only once.
+/// A node with its disk and its pending writes. Equal nodes are stored only once.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Node {
     pub raft: Raft,
@@ -95,14 +95,14 @@ pub struct Node {
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum Rollback {
     Never,
-    /// It may return to any of these copies. There is one from before each write.
+    /// The disk may return to any of these copies. There is one from before each write.
     Possible(Vec<Disk>),
     Done {
         surveys: bool,
     },
 }
 
-/// Something that happens to a node.
+/// An input of a node: a message, a completed write, a timeout, a request or a fault.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum Input {
     /// A message arrives.
@@ -126,7 +126,7 @@ pub enum Input {
     Change(MembershipChange),
     /// The node loses its disk, and returns as a new node that waits to be added.
     Wipe,
-    /// The node crashes, and damage leaves this many entries of its log.
+    /// The node crashes, and corruption leaves this many entries of its log.
     Damage {
         kept: usize,
         knows_end: bool,
@@ -155,7 +155,7 @@ impl Input {
 pub struct Forgets {
     /// That the node has heard from its leader recently.
     pub leaders_voice: bool,
-    /// Held refusals of votes, duplicates, and which append a response answers.
+    /// Held rejections of votes, duplicates, and which `AppendEntries` a response belongs to.
     pub refusals: bool,
 }
 
@@ -166,7 +166,7 @@ pub struct Output {
     /// How the requests of the node were renamed.
     pub numbers: RequestNumbers,
     pub sent: Vec<Envelope>,
-    /// The number of reads that were answered.
+    /// The number of reads that were served.
     pub reads: usize,
     /// The violation, if there was one.
     pub wrong: Option<String>,
@@ -261,10 +261,12 @@ impl Node {
 
         let numbers = match ran {
             Ok(numbers) => numbers?,
-            // Reported like any other violation, with the path that leads to it.
+            // A panic is reported like any other violation, with the path that leads to it.
             Err(panic) => {
-                let text = panic.downcast_ref::<String>().map(String::as_str);
-                let text = text.or(panic.downcast_ref::<&str>().copied());
+                let text = panic
+                    .downcast_ref::<String>()
+                    .map(String::as_str)
+                    .or(panic.downcast_ref::<&str>().copied());
                 effects.wrong = Some(format!("panic: {}", text.unwrap_or("?")));
                 node = self.clone();
                 RequestNumbers::default()

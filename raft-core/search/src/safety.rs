@@ -20,7 +20,7 @@ pub fn marks(log: &[Entry]) -> Vec<Mark> {
         .collect()
 }
 
-/// Facts that must never change.
+/// The past of a cluster that the safety properties depend on, and the counts of limited actions.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct History {
     /// The leader of each term.
@@ -50,10 +50,10 @@ pub struct Facts {
     pub disk_claim: Option<LogId>,
     /// The number of the current campaign for votes.
     pub campaign: Option<u64>,
-    /// The memberships in that log, in ascending order.
+    /// The memberships in the log, in ascending order.
     pub memberships: Vec<Membership>,
     pub jobs: usize,
-    /// Whether the node refuses to vote, because it has heard from a leader recently.
+    /// Whether the node rejects vote requests, because it has heard from a leader recently.
     pub sticks: bool,
     /// The number of earlier contents to which the disk may be rolled back.
     pub copies: usize,
@@ -241,8 +241,10 @@ fn check_on_quorum(
         // A claim protects the entry in elections, as a copy does. A disk that was rolled back may
         // have had the entry, but the rest of its quorum must still have it.
         let id = LogId::new(index as u64 + 1, mark.0);
-        holder.is_some_and(|it| {
-            it.disk.get(index) == Some(&mark) || it.disk_claim >= Some(id) || it.is_rolled_back
+        holder.is_some_and(|facts| {
+            facts.disk.get(index) == Some(&mark)
+                || facts.disk_claim >= Some(id)
+                || facts.is_rolled_back
         })
     };
 

@@ -24,7 +24,7 @@ pub struct Start {
     pub is_settled: bool,
 }
 
-/// A search.
+/// A search: its start state and its limits.
 pub struct Scenario {
     pub name: &'static str,
     pub about: &'static str,
@@ -75,7 +75,7 @@ impl Scenario {
     }
 }
 
-/// Elects a leader. Afterwards, only its first appends are in flight.
+/// Elects a leader. Afterwards, only its first `AppendEntries` are in flight.
 fn elect(world: &mut World, state: State, leader: usize, by: &[usize]) -> State {
     let mask = by.iter().fold(0, |mask, node| mask | 1 << node);
     let mut state = act(world, &state, Action::Campaign(leader, mask));
@@ -91,7 +91,7 @@ fn elect(world: &mut World, state: State, leader: usize, by: &[usize]) -> State 
     }
 
     for &voter in by {
-        // First the request for the vote, then the answer.
+        // Deliver the `RequestVote` first, then its response.
         for to in [voter, leader] {
             let wanted = world.messages(&state).find(|(_, envelope)| {
                 let votes = matches!(
@@ -140,8 +140,9 @@ fn settle(world: &mut World, mut state: State) -> State {
 }
 
 fn act(world: &mut World, state: &State, action: Action) -> State {
-    let outcome = world.act(state, action);
-    let outcome = outcome.unwrap_or_else(|| panic!("{action:?} cannot happen"));
+    let outcome = world
+        .act(state, action)
+        .unwrap_or_else(|| panic!("{action:?} cannot happen"));
     outcome.unwrap()[0]
 }
 
@@ -158,7 +159,7 @@ pub fn membership(voters: &[usize], learners: &[usize]) -> Membership {
     .unwrap()
 }
 
-/// Only elections, replication and slow disks.
+/// Limits that allow only elections, replication and slow disks.
 pub fn calm(terms: u64) -> Bounds {
     Bounds {
         terms,
@@ -190,7 +191,7 @@ pub fn few(terms: u64, entries: usize) -> Bounds {
     }
 }
 
-/// Voters with empty logs.
+/// A start state in which all logs are empty.
 pub fn empty(nodes: usize) -> Start {
     Start {
         voters: &[1, 2, 3],
@@ -250,7 +251,8 @@ fn cluster(terms: u64, messages: usize, crashes: u8, repeats: u8) -> Scenario {
     }
 }
 
-/// Starts with empty logs. Damage can destroy the end of any log, or the newest term and vote too.
+/// Starts with empty logs. Corruption can destroy the end of any log, or the newest term and vote
+/// too.
 fn damage(terms: u64, messages: usize, damages: u8) -> Scenario {
     let cluster = cluster(terms, messages, 0, 0);
     Scenario {

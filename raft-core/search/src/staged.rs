@@ -1,5 +1,5 @@
-//! Searches that start in a state where a deliberate bug of `raft-kv/sim/mutants/core.toml` is a few
-//! steps away from breaking a safety property. Without the bug they find nothing.
+//! Searches that start in a state where a mutant of `raft-kv/sim/mutants/core.toml` is a few
+//! steps away from breaking a safety property. Without the mutant they find nothing.
 
 use raft_core::{ChangeStep, Entry, LogId, MembershipChange, Payload};
 
@@ -92,7 +92,7 @@ fn replication() -> Scenario {
     }
 }
 
-/// A leader whose appends may arrive late and repeatedly.
+/// A leader whose `AppendEntries` may arrive late and repeatedly.
 fn late_appends() -> Scenario {
     Scenario {
         name: "late appends",
@@ -163,7 +163,7 @@ fn reads() -> Scenario {
     }
 }
 
-/// The answer to a read tells the commit index to a follower with other entries.
+/// The `ReadIndexResponse` tells the commit index to a follower with other entries.
 fn diverged_reader() -> Scenario {
     let diverged = diverged();
     Scenario {
@@ -216,7 +216,7 @@ fn joint_reads() -> Scenario {
     }
 }
 
-/// A voter reads, helps to elect the next leader, and is damaged, in any order.
+/// A voter reads, helps to elect the next leader, and has its disk corrupted, in any order.
 fn damaged_reader() -> Scenario {
     Scenario {
         name: "damaged reader",
@@ -300,7 +300,7 @@ fn wiped() -> Scenario {
     }
 }
 
-/// Two nodes have a committed entry, and damage can hit any node.
+/// Two nodes have a committed entry, and corruption can hit any node.
 fn damaged() -> Scenario {
     Scenario {
         name: "damaged disk",
@@ -361,7 +361,7 @@ fn rolled_back_leader() -> Scenario {
     }
 }
 
-/// The reason for the second round of a survey.
+/// A leader commits during a survey and then crashes, which is why a survey has a second round.
 fn unsynced_witness() -> Scenario {
     let forgotten = forgotten_entry();
     Scenario {

@@ -1,4 +1,4 @@
-//! Stores each different node, message and history once, with a number.
+//! Interning: stores each different node, message and history once, with a number.
 //!
 //! There are far fewer of them than states. A state is then a few numbers, and the core has to
 //! handle each combination of node and input only once.

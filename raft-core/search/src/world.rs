@@ -1,4 +1,4 @@
-//! The states of a cluster. `world/happen.rs` defines what can happen in them, and
+//! The states of a cluster. `world/happen.rs` defines their transitions, and
 //! `world/naming.rs` how equivalent ones become equal.
 
 use raft_core::test_hooks::RequestNumbers;
@@ -47,7 +47,7 @@ impl State {
             print ^= print >> 31;
         }
 
-        // 0 marks a free place in the hash table.
+        // 0 marks a free slot in the hash table.
         print.max(1)
     }
 }
@@ -55,11 +55,11 @@ impl State {
 /// Which states the search can skip. `main.rs` explains why.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Reduced {
-    /// States that can do nothing that a visited one cannot.
+    /// Skips states that can do nothing that a visited one cannot.
     Yes,
-    /// States that only differ in node ids.
+    /// Skips states that only differ in node ids.
     Exchanged,
-    /// None. This shows that the other searches miss nothing.
+    /// Skips no state. This shows that the other searches miss nothing.
     No,
 }
 
@@ -82,9 +82,9 @@ pub struct Bounds {
     pub proposals: bool,
     /// How often leaders may send heartbeats.
     pub heartbeats: u8,
-    /// Whether pre-votes are separate messages. Otherwise, they are answered at once.
+    /// Whether pre-votes are separate messages. Otherwise, their responses arrive at once.
     pub prevotes: bool,
-    /// How many nodes answer them in that case.
+    /// The possible numbers of nodes that respond to pre-votes at once.
     pub supporters: &'static [u32],
     /// How many reads may occur, one at a time.
     pub reads: u8,
@@ -95,15 +95,15 @@ pub struct Bounds {
     pub changes_max: u8,
     /// The node that loses its disk once.
     pub wipes: Option<usize>,
-    /// How often disks may be damaged.
+    /// How often disks may be corrupted.
     pub damages: u8,
     /// The node that restarts once from any earlier content of its disk.
     pub rollback: Option<usize>,
-    /// Whether that node surveys the voters, in this and in each later restart.
+    /// Whether the rolled-back node surveys the voters, in this and in each later restart.
     pub surveys: bool,
 }
 
-/// Something that can happen.
+/// A transition that the search can try in a state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Action {
     /// A message arrives. It may stay in flight, and arrive again.
@@ -177,7 +177,7 @@ struct MessageFacts {
     request: RequestId,
     kind: Kind,
     term: u64,
-    /// Whether it asks for a vote, or refuses one.
+    /// Whether the message requests a vote, or rejects such a request.
     asks_for_vote: bool,
     refusal: bool,
 }
@@ -263,8 +263,8 @@ impl World {
                 repeats: history.repeats.saturating_sub(repeats),
                 ..history.clone()
             };
-            let fewer = [less(1, 0), less(0, 1), less(1, 1)];
-            let fewer = fewer.map(|history| self.histories.number(history, |_| ()));
+            let fewer = [less(1, 0), less(0, 1), less(1, 1)]
+                .map(|history| self.histories.number(history, |_| ()));
 
             if self.fewer.len() <= at {
                 self.fewer.resize(at + 1, None);
@@ -341,8 +341,11 @@ impl World {
         let kept = (0..1_u32 << count).filter(|kept| kept.count_ones() as usize == most);
         let mut states: Vec<State> = kept
             .map(|kept| {
-                let messages = draft.messages.iter().enumerate();
-                let messages = messages.filter(|(at, _)| kept & (1 << at) != 0);
+                let messages = draft
+                    .messages
+                    .iter()
+                    .enumerate()
+                    .filter(|(at, _)| kept & (1 << at) != 0);
                 let draft = Draft {
                     messages: messages.map(|(_, &message)| message).collect(),
                     ..draft.clone()

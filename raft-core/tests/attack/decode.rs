@@ -60,9 +60,13 @@ impl Source<'_> {
                 .map(NodeId)
                 .collect()
         };
-        let demoted = half.iter().filter(|node| !voters.contains(node));
-        let demoted = demoted.take(self.below(3).into()).copied().collect();
-        // The other bits of the set choose what only some memberships have.
+        let demoted = half
+            .iter()
+            .filter(|node| !voters.contains(node))
+            .take(self.below(3).into())
+            .copied()
+            .collect();
+        // The other bits of the set add promotable learners, a replaced voter and a removed node.
         let [promotes, replaces, removes] = [5, 6, 7].map(|bit| set >> bit & 1 == 1);
         let learns = |node| !voters.contains(&NodeId(node)) && !half.contains(&NodeId(node));
         let described = |node| Member {

@@ -45,7 +45,7 @@ impl Disk {
             self.snapshot = Some(snapshot);
         }
         if let Some(from) = job.truncate_from {
-            assert!(from > self.base.index, "a cut into what is gone");
+            assert!(from > self.base.index, "a job truncates compacted entries");
             self.log.retain(|entry| entry.id.index < from);
         }
         for entry in job.entries {
@@ -58,7 +58,10 @@ impl Disk {
 
     /// Compacts the log.
     pub fn cut(&mut self, up_to: Index) {
-        assert!(up_to <= self.covered(), "no snapshot stands in for it");
+        assert!(
+            up_to <= self.covered(),
+            "no snapshot covers the compacted entries"
+        );
         while self
             .log
             .first()

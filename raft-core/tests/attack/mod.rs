@@ -1,8 +1,9 @@
 //! Attacks one node with inputs of all kinds in any order, and checks what must always hold. The
 //! property test in `hostile.rs` and the fuzzer in `raft-core/fuzz` use this module.
 //!
-//! The driver writes what it reports as written. Otherwise it is unreliable: it answers late,
-//! partially or without a request, and crashes at any time. Peers send anything. The checks are:
+//! The driver writes what it reports as written. Otherwise it is unreliable: it reports results
+//! late, partially or without a request, and crashes at any time. Peers send anything. The checks
+//! are:
 //!
 //! - nothing panics;
 //! - the driver can carry out every effect;
@@ -74,7 +75,7 @@ pub enum Input {
     Sent(bool),
     /// Peers give positive responses to this many of the oldest messages.
     Agree(usize),
-    /// A peer that has lost its log refuses the oldest message, if that is possible.
+    /// A peer that has lost its log rejects the oldest message, if that is possible.
     Refuse,
     /// Report results that the core did not ask for.
     WrongAnswer(u64),
@@ -95,7 +96,7 @@ pub enum Fetched {
     Lies(Vec<Entry>),
 }
 
-/// What a run has reached. This shows whether a generator of inputs is useful.
+/// A situation that a run has reached. Milestones show whether a generator of inputs is useful.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Mark {
     Led,
@@ -161,7 +162,7 @@ fn identity(boot: u64) -> Identity {
     }
 }
 
-/// Attacks node 1 of 3. Returns all effects, and what was reached.
+/// Attacks node 1 of 3. Returns all effects, and the milestones that were reached.
 ///
 /// # Panics
 /// If the core panics, or asks for something impossible.
@@ -419,7 +420,7 @@ impl Victim {
         assert!(status.open_reads <= 2 * config().reads_max);
     }
 
-    /// The receiver of the oldest message answers it.
+    /// Lets the receiver of the oldest message respond to it.
     fn reply(&mut self, granted: bool) {
         let Some(asked) = self.mail.pop_front() else {
             return;
@@ -456,7 +457,7 @@ impl Victim {
                 delays: raft_core::Delays::default(),
             },
             Message::SurveyRequest { id } => {
-                // A refusal says that the victim has forgotten an entry.
+                // A rejection says that the attacked node has forgotten an entry.
                 let index = self.raft.last().index.next();
                 let last = if granted {
                     LogId::ZERO
@@ -496,7 +497,7 @@ impl Victim {
         let _ = self.raft.receive(answer);
     }
 
-    /// Reports impossible results. The core must refuse them, or ignore them.
+    /// Reports impossible results. The core must reject them, or ignore them.
     fn answer_wrongly(&mut self, number: u64) {
         let raft = &mut self.raft;
         let far = number.max(100_000);

@@ -11,7 +11,7 @@ use raft_core::{
 use super::Node;
 use super::disk::Disk;
 
-/// Facts that must never change.
+/// Records the facts that must never change, such as leaders, votes and committed entries.
 #[derive(Default)]
 pub struct Checker {
     /// I1: the leader of each term.
@@ -35,7 +35,7 @@ pub struct Checker {
     memberships: BTreeMap<u64, Membership>,
     /// I11: the newest committed membership.
     configuration: Option<Membership>,
-    /// I7: disks before they were damaged. A leader may still count what they acknowledged.
+    /// I7: disks before they were corrupted. A leader may still count what they acknowledged.
     pub damaged: Vec<(MemberId, Disk)>,
     /// Set by scripts that cause a fork on purpose. Then nodes are not compared with each other.
     pub allows_forks: bool,
@@ -51,8 +51,8 @@ pub struct Checker {
 }
 
 impl Checker {
-    /// The node has stopped. After a restart, its term and commit index may be lower, but its votes
-    /// must be the same.
+    /// Forgets the volatile state of a node that has stopped. After a restart, its term and commit
+    /// index may be lower, but its votes must be the same.
     pub fn forget(&mut self, id: u64) {
         self.seen.remove(&id);
         self.roles.remove(&id);
@@ -61,7 +61,8 @@ impl Checker {
         self.open.retain(|&(node, _)| node != id);
     }
 
-    /// An old copy has replaced the disk `before` of a member. No disk has a term after `latest`.
+    /// Records that an old copy has replaced the disk `before` of a member. No disk has a term
+    /// after `latest`.
     pub fn note_rollback(&mut self, member: MemberId, before: Disk, latest: Term) {
         self.damaged.push((member, before));
 
@@ -156,12 +157,13 @@ impl Checker {
         }
     }
 
-    /// A node has accepted a proposal.
+    /// Records that a node has accepted a proposal.
     pub fn note_proposal(&mut self, id: u64, number: u64) {
         self.open.insert((id, number));
     }
 
-    /// Each proposal has one outcome. The log entries of committed ones are checked after the step.
+    /// Checks that each proposal has one outcome. The log entries of committed ones are checked
+    /// after the step.
     pub fn check_outcome(&mut self, id: u64, number: u64, outcome: Outcome) {
         let open = self.open.remove(&(id, number));
         assert!(open, "n{id}: proposal {number} ends, and is not open");
@@ -290,7 +292,7 @@ impl Checker {
                 );
             }
         }
-        // I9.
+        // I9: each match index is below its next index.
         for peer in &status.peers {
             assert!(
                 peer.match_index < peer.next_index,
@@ -402,7 +404,7 @@ fn check_neighbours(before: &Membership, next: &Membership) {
 /// The disk of a node after its pending writes.
 fn written(node: &Node) -> Cow<'_, Disk> {
     let mut disk = Cow::Borrowed(&node.disk);
-    // Usually there are none, and nothing has to be copied.
+    // Usually no write is pending, and nothing has to be copied.
     for job in &node.jobs {
         disk.to_mut().write(job);
     }

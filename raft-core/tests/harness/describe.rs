@@ -66,16 +66,16 @@ pub fn describe(id: u64, effect: &Effect) -> String {
 
 pub fn describe_envelope(envelope: &Envelope) -> String {
     let what = match &envelope.message {
-        Message::PreVoteRequest { last, .. } => format!("PreVoteRequest last={last}"),
+        Message::PreVoteRequest { last, .. } => format!("PreVote last={last}"),
         Message::PreVoteResponse { granted, .. } => format!("PreVoteResponse granted={granted}"),
         Message::VoteRequest { last, transfer, .. } => {
             let transfer = if *transfer { " transfer" } else { "" };
-            format!("VoteRequest last={last}{transfer}")
+            format!("RequestVote last={last}{transfer}")
         }
         Message::TimeoutNow { slow: Some(_), .. } => "TimeoutNow slow".into(),
         Message::TimeoutNow { .. } => "TimeoutNow".into(),
         Message::NotAMember { at, .. } => format!("NotAMember at={at}"),
-        Message::VoteResponse { granted, .. } => format!("VoteResponse granted={granted}"),
+        Message::VoteResponse { granted, .. } => format!("RequestVoteResponse granted={granted}"),
         Message::AppendRequest {
             prev,
             entries,
@@ -83,7 +83,7 @@ pub fn describe_envelope(envelope: &Envelope) -> String {
             ..
         } => {
             format!(
-                "AppendRequest prev={prev} entries=[{}] commit={commit}",
+                "AppendEntries prev={prev} entries=[{}] commit={commit}",
                 ids(entries)
             )
         }
@@ -91,13 +91,13 @@ pub fn describe_envelope(envelope: &Envelope) -> String {
             result: raft_core::AppendResult::Matched(index),
             ..
         } => {
-            format!("AppendResponse match_index={index}")
+            format!("AppendEntriesResponse match_index={index}")
         }
         Message::AppendResponse {
             result: raft_core::AppendResult::Full(index),
             ..
         } => {
-            format!("AppendResponse match_index={index} full")
+            format!("AppendEntriesResponse match_index={index} full")
         }
         Message::AppendResponse {
             result:
@@ -109,21 +109,21 @@ pub fn describe_envelope(envelope: &Envelope) -> String {
             ..
         } => {
             let claim = if *has_claim { " has_claim" } else { "" };
-            format!("AppendResponse refused prev={prev} hint={hint}{claim}")
+            format!("AppendEntriesResponse refused prev={prev} hint={hint}{claim}")
         }
         Message::SnapshotRequest { snapshot, .. } => {
-            format!("SnapshotRequest {}", members(snapshot))
+            format!("InstallSnapshot {}", members(snapshot))
         }
-        Message::HeartbeatRequest { commit, .. } => format!("HeartbeatRequest commit={commit}"),
+        Message::HeartbeatRequest { commit, .. } => format!("Heartbeat commit={commit}"),
         Message::SurveyRequest { .. } => "SurveyRequest".into(),
         Message::SurveyResponse { report, .. } => format!(
             "SurveyResponse last={} committed={} acknowledged={}",
             report.last, report.committed, report.acknowledged
         ),
-        Message::ReadRequest { .. } => "ReadRequest".into(),
+        Message::ReadRequest { .. } => "ReadIndex".into(),
         Message::ReadResponse { index, .. } => {
             let index = index.map_or("none".into(), |index| index.to_string());
-            format!("ReadResponse index={index}")
+            format!("ReadIndexResponse index={index}")
         }
         Message::HeartbeatResponse {
             match_index,

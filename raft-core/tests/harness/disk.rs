@@ -37,7 +37,7 @@ impl Disk {
             );
             let keep = from.0.checked_sub(self.base.index.0 + 1);
             self.log
-                .truncate(keep.expect("a cut into what is gone") as usize);
+                .truncate(keep.expect("a job truncates compacted entries") as usize);
         }
         for entry in &job.entries {
             assert_eq!(
@@ -69,7 +69,7 @@ impl Disk {
         self.snapshot = Some(snapshot.clone());
     }
 
-    /// See [`Cluster::damage`](super::Cluster::damage).
+    /// Keeps the entries up to `kept`, or nothing if these do not reach the snapshot.
     pub fn damage(&mut self, kept: u64, knows_end: bool) {
         let last = self.log.last().map_or(self.base, |entry| entry.id);
         self.hard_state = if knows_end {

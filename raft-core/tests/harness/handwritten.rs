@@ -1,4 +1,4 @@
-//! Messages that scripts write by hand.
+//! Builds the messages that golden scripts deliver with the command `inject`.
 
 use raft_core::*;
 
@@ -14,7 +14,7 @@ pub struct Fields {
     pub members: u64,
     /// Whether a vote or pre-vote is granted.
     pub granted: bool,
-    /// Whether a vote request belongs to a leadership transfer.
+    /// Whether a `RequestVote` belongs to a leadership transfer.
     pub transfer: bool,
 }
 

@@ -78,7 +78,7 @@ pub fn request(number: u64) -> RequestId {
     }
 }
 
-/// The entry with this id in scripted logs. It is the same in all of them.
+/// The entry with this id, which is equal in all scripted logs.
 pub fn scripted_entry(id: LogId) -> Entry {
     Entry {
         id,
@@ -88,13 +88,13 @@ pub fn scripted_entry(id: LogId) -> Entry {
 
 /// Snapshot work that the driver has not done yet.
 pub enum Chore {
-    /// Write a file with this content.
+    /// Write a snapshot file with this content.
     Take(Snapshot, Content),
-    /// Install this content. The file was opened when the core asked for it.
+    /// Install a snapshot with this content. The file was opened when the core asked for it.
     Install(Snapshot, Content),
 }
 
-/// All that a rollback brings back.
+/// A copy of the disk and the boot number of a node, which a rollback restores.
 #[derive(Clone)]
 pub struct DiskCopy {
     disk: Disk,
@@ -103,7 +103,7 @@ pub struct DiskCopy {
 
 pub struct Node {
     pub id: u64,
-    /// Identifies its disk. It is the node id until the disk is lost.
+    /// Identifies the disk of the node. It equals the node id until the disk is lost.
     pub incarnation: u64,
     pub boot: u64,
     pub raft: Option<Raft>,
@@ -120,7 +120,7 @@ pub struct Node {
     pub reads: BTreeMap<u64, bool>,
     /// The events since the last start.
     pub events: Vec<Event>,
-    /// Whether it has stopped because of a fork.
+    /// Whether the node has stopped because of a fork.
     pub is_forked: bool,
     /// The error of the last request.
     pub refused: Option<String>,
@@ -139,7 +139,7 @@ pub struct Cluster {
     pub cut: BTreeSet<(u64, u64)>,
     pub checker: Checker,
     traces_effects: bool,
-    /// What has happened since the trace was last taken.
+    /// The effects and events since the last call of `take_trace`.
     pub trace: String,
 }
 
@@ -312,8 +312,8 @@ impl Cluster {
         self.checker.forget(id);
     }
 
-    /// Damages the disk of a node that is down. It keeps the entries up to `kept`. If these do not
-    /// reach its snapshot, it loses everything.
+    /// Corrupts the disk of a node that is down. The disk keeps the entries up to `kept`. If these
+    /// do not reach its snapshot, it loses everything.
     pub fn damage(&mut self, id: u64, kept: u64, knows_end: bool) {
         let node = self.node(id);
         assert!(node.raft.is_none(), "n{id} is up");
@@ -498,14 +498,14 @@ impl Cluster {
         }
     }
 
-    /// Does the oldest snapshot work of a slow driver. With `done` false, taking the snapshot
+    /// Does the oldest snapshot work of a slow driver. With `succeeds` false, taking the snapshot
     /// fails.
     pub fn chore(&mut self, id: u64, done: bool) {
         self.one_chore(id, done);
         self.drain(id);
     }
 
-    /// Whether the next work is an installation, which must not fail.
+    /// Whether the next snapshot work is an installation, which must not fail.
     pub fn installs(&self, id: u64) -> bool {
         matches!(self.nodes[&id].chores.front(), Some(Chore::Install(..)))
     }
@@ -709,8 +709,9 @@ impl Node {
     fn fetch(&mut self, job: raft_core::FetchJob) {
         let base = self.disk.base.index;
         let wanted = (job.from.0..=job.to.0).filter(|_| job.from > base);
-        let entries = wanted.map_while(|index| self.disk.entry(index).cloned());
-        let entries = entries.collect();
+        let entries = wanted
+            .map_while(|index| self.disk.entry(index).cloned())
+            .collect();
         self.raft.as_mut().unwrap().fetched(job.id, entries);
     }
 

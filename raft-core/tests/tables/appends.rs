@@ -1,4 +1,4 @@
-//! How a follower handles appends, and where the leader continues its search (paper §5.3).
+//! How a follower handles `AppendEntries`, and where the leader continues its search (paper §5.3).
 
 use raft_core::{AppendResult, Boot, Index, LogId, Message, RequestId};
 
@@ -20,7 +20,7 @@ fn append(prev: LogId, terms: &[u64], commit: u64) -> Message {
     }
 }
 
-/// The last response to an append that is in flight.
+/// The last response to an `AppendEntries` that is in flight.
 fn answer(cluster: &Cluster) -> AppendResult {
     match cluster.net.back().unwrap().message {
         Message::AppendResponse { result, .. } => result,
@@ -39,7 +39,7 @@ fn follower(log: &[u64], commit: u64) -> Cluster {
     cluster
 }
 
-/// An empty append to the log [1,2], whose first entry is committed.
+/// An empty `AppendEntries` to the log [1,2], whose first entry is committed.
 #[test]
 fn an_empty_append_verifies_or_is_refused() {
     let conflict = |prev, hint: (u64, u64)| AppendResult::Conflict {
@@ -91,8 +91,8 @@ fn only_what_differs_is_written() {
     }
 }
 
-/// F-P7: every append to every log. Committed entries are never truncated, matching ones are not
-/// written again, and the result satisfies Log Matching.
+/// F-P7: applies every small `AppendEntries` to every small log. Committed entries are never
+/// truncated, matching ones are not written again, and the result satisfies Log Matching.
 #[test]
 fn every_append_to_every_log() {
     for log in logs(3, 3) {
@@ -124,7 +124,7 @@ fn every_append_to_every_log() {
     }
 }
 
-/// A new leader probes at the end of its log. The follower refuses with a hint, and
+/// A new leader probes at the end of its log. The follower rejects with a hint, and
 /// the next probe is at the last entry that both may have. Both sides skip whole terms.
 #[test]
 fn hints_skip_whole_terms() {

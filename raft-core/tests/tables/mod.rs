@@ -38,7 +38,7 @@ fn say(cluster: &mut Cluster, from: u64, to: u64, term: u64, message: Message) {
     });
 }
 
-/// The id of the newest vote request of `from` that is in flight.
+/// The id of the newest `RequestVote` of `from` that is in flight.
 fn vote_request(cluster: &Cluster, from: u64) -> RequestId {
     let ids = cluster.net.iter().filter_map(|envelope| {
         let id = match envelope.message {
@@ -50,8 +50,8 @@ fn vote_request(cluster: &Cluster, from: u64) -> RequestId {
     ids.max().expect("a request is on its way")
 }
 
-/// Lets time pass on `id` until it asks for pre-votes, and delivers them. The vote requests stay in
-/// flight.
+/// Lets time pass on `id` until it asks for pre-votes, and delivers them. Its `RequestVote`
+/// messages stay in flight.
 fn make_candidate(cluster: &mut Cluster, id: u64) {
     while !cluster
         .net
@@ -67,7 +67,7 @@ fn make_candidate(cluster: &mut Cluster, id: u64) {
     }
 }
 
-/// Makes `id` the leader. Its first appends stay in flight.
+/// Makes `id` the leader. Its first `AppendEntries` stay in flight.
 fn make_leader(cluster: &mut Cluster, id: u64) {
     make_candidate(cluster, id);
     while cluster.leader() != Some(id) {

@@ -66,8 +66,8 @@ fn a_recovered_node_only_surveys_and_applies() {
     assert_eq!(status.voted_for, Some(member(2)));
 }
 
-/// The core cannot distinguish an empty answer from a broken log. It asks again, but not all the
-/// time.
+/// The core cannot distinguish an empty fetch result from a broken log. It asks again, but not all
+/// the time.
 #[test]
 fn entries_that_are_not_found_are_asked_for_again() {
     let mut raft = recovered(|disk| {
@@ -94,7 +94,7 @@ fn entries_that_are_not_found_are_asked_for_again() {
     }
 }
 
-/// F-S1: content that no node could have written is refused, with a reason.
+/// F-S1: disk content that no node could have written is rejected, with a reason.
 #[test]
 fn a_disk_that_cannot_be() {
     type Spoil = fn(&mut DiskSummary);
@@ -172,7 +172,7 @@ fn a_disk_that_cannot_be() {
     }
 }
 
-/// A snapshot with a membership from after its end is refused, and so is one without voters.
+/// A snapshot with a membership from after its end is rejected, and so is one without voters.
 #[test]
 fn a_snapshot_that_cannot_be_is_not_recovered() {
     let last = LogId::new(10, 2);
@@ -218,7 +218,7 @@ fn a_snapshot_whose_membership_contradicts_the_log_is_refused() {
     assert_eq!(raft.err(), Some(RecoverError::BadMembership(membership_at)));
 }
 
-/// Otherwise, one host would lead all groups.
+/// With equal election timeouts, one host would lead all Raft groups.
 #[test]
 fn groups_on_the_same_hosts_draw_different_timeouts() {
     let ticks_until_campaign = |group: u128, node| {
@@ -260,7 +260,7 @@ fn no_node_starts_without_a_cluster() {
     assert_eq!(joined.err(), Some(StartError::NoCluster));
 }
 
-/// F-P21: invalid settings are refused at the start: an election timeout below three heartbeat
+/// F-P21: invalid settings are rejected at the start: an election timeout below three heartbeat
 /// intervals, and limits of 0.
 #[test]
 fn settings_that_cannot_work() {
@@ -313,7 +313,7 @@ fn settings_that_cannot_work() {
 }
 
 /// A single voter with a slow state machine. Apply jobs follow each other without waiting, up to
-/// the limit in bytes. Each answer allows more, and no entry is handed out twice.
+/// the limit in bytes. Each completed job allows more, and no entry is handed out twice.
 #[test]
 fn applying_is_bounded_and_never_repeats() {
     let mut config = config();

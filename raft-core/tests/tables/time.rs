@@ -101,7 +101,7 @@ fn a_tick_moves_only_timers() {
         cluster.tick(1, 1);
         let mut after = status(&cluster, 1);
         assert!(cluster.net.is_empty(), "{:?} sends", after.role);
-        // These are timers.
+        // These fields are timers, which a tick may change.
         for status in [&mut before, &mut after] {
             status.election_in_ticks = None;
             for peer in &mut status.peers {

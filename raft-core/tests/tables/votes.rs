@@ -5,7 +5,7 @@ use raft_core::{LogId, Message, RequestId, RoleName};
 use super::{config, last_of, logs, make_candidate, say, status, vote_request};
 use crate::harness::{Cluster, member};
 
-/// A candidate of one, three and five voters, with all possible answers. It leads with a majority
+/// A candidate of one, three and five voters, with all possible responses. It leads with a majority
 /// of votes, becomes a follower when it can no longer win, and waits otherwise.
 #[test]
 fn every_outcome_of_one_round() {

@@ -1,4 +1,4 @@
-//! Requests about leases and watches.
+//! The requests and replies for leases and watches, and the events that a watch reports.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -25,8 +25,8 @@ pub struct LeaseInfo {
     /// The keys that are bound to the lease, in byte order.
     #[serde(deserialize_with = "packed::list")]
     pub keys: Vec<Bytes>,
-    /// Whether there are more keys than fit into one reply (1 MiB). Ask again for those after the
-    /// last one.
+    /// Whether the lease has more keys than fit into one reply (1 MiB). To get the rest, repeat the
+    /// request with the last key in `after`.
     pub more: bool,
 }
 
@@ -35,12 +35,12 @@ pub struct LeaseInfo {
 pub struct Change {
     /// The revision of the changes.
     pub revision: Revision,
-    /// The changes, one for each key.
+    /// The events, one for each changed key.
     #[serde(deserialize_with = "packed::list")]
     pub events: Vec<Event>,
 }
 
-/// A change of a key.
+/// A watch event: the put or deletion of one key.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Event {
     /// A key was set.
@@ -60,19 +60,19 @@ pub enum Event {
     },
 }
 
-/// A request about leases, which is answered by the leader like a linearizable read.
+/// A request to read or renew leases. The leader serves it like a linearizable read.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum LeaseRequest {
-    /// Describe a lease.
+    /// Read a lease's time to live and keys.
     Info {
-        /// The lease.
+        /// The lease to read.
         lease: LeaseId,
-        /// List only its keys after this one. Empty: list all.
+        /// List only the keys after this key, for pagination. If empty, list all keys.
         after: Bytes,
     },
     /// List the leases.
     List {
-        /// List only leases with a higher id than this one.
+        /// List only the leases with a higher id, for pagination.
         after: LeaseId,
         /// The maximum number of leases to list; 0 for as many as fit into one reply.
         limit: u64,
@@ -81,7 +81,7 @@ pub enum LeaseRequest {
     /// the time from its *request*, and subtract a margin for the difference between its clock and
     /// the leader's.
     KeepAlive {
-        /// The lease.
+        /// The lease to renew.
         lease: LeaseId,
     },
 }
@@ -89,14 +89,14 @@ pub enum LeaseRequest {
 /// The reply to a [`LeaseRequest`].
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum LeaseReply {
-    /// The lease; none if it does not exist.
+    /// The requested lease, or `None` if it does not exist.
     Info(Option<LeaseInfo>),
     /// Leases, in the order of their ids.
     List {
         /// The id and the time to live in milliseconds of each lease.
         #[serde(deserialize_with = "packed::list")]
         leases: Vec<(LeaseId, u64)>,
-        /// Whether a limit left out leases.
+        /// Whether more leases exist than the limit or the size of a reply allowed.
         more: bool,
     },
     /// The lease was renewed.
@@ -112,18 +112,18 @@ pub struct Watch {
     /// The keys to watch.
     pub keys: KeyRange,
     /// The first revision to report. It may be in the future. 0 for the next revision of the
-    /// answering node.
+    /// responding node.
     pub from: Revision,
     /// Whether to report the previous key-values, too.
     pub want_previous: bool,
 }
 
-/// A message to a watcher.
+/// A message that a node sends on a watch stream.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum WatchReply {
     /// Changes in the order of their revisions. Each is reported once.
     Changes {
-        /// The changes.
+        /// The changes, grouped by revision.
         #[serde(deserialize_with = "packed::list")]
         changes: Vec<Change>,
         /// Whether the last revision did not fit into this message. The next message continues it.
@@ -131,7 +131,7 @@ pub enum WatchReply {
     },
     /// All changes up to a revision have been reported. A client can continue the watch after it.
     Progress {
-        /// The revision.
+        /// The revision up to which all changes have been reported.
         revision: Revision,
     },
     /// The watch has ended, because the client cancelled it or the node is stopping. In the second
@@ -142,9 +142,9 @@ pub enum WatchReply {
     /// [`Progress`](Self::Progress) for several watches of the connection, from protocol 3 on. It
     /// has the request id of the first of these watches.
     SharedProgress {
-        /// The revision.
+        /// The revision up to which all changes have been reported.
         revision: Revision,
-        /// The request ids of the watches.
+        /// The request ids of the watches that have reached the revision.
         #[serde(deserialize_with = "packed::list")]
         watches: Vec<u64>,
     },

@@ -1,4 +1,4 @@
-//! Ranges of keys, and their text for people and arguments.
+//! `KeyRange`: a key, a prefix or a range, and its text form for messages and command lines.
 
 use std::borrow::Cow;
 use std::fmt;
@@ -17,8 +17,8 @@ pub enum KeyRange {
     Key(#[serde(with = "packed::shared")] Bytes),
     /// All keys with this prefix; all keys if it is empty.
     Prefix(Bytes),
-    /// All keys from the first (inclusive) to the second (exclusive). Without a second, to the last
-    /// key.
+    /// All keys from a start key (inclusive) to an end key (exclusive). Without an end key, the
+    /// range is unbounded.
     Range(Bytes, Option<Bytes>),
 }
 
@@ -60,23 +60,23 @@ impl KeyRange {
         start
     }
 
-    /// The first key, and the first key after the range, if there is one. None if no key can be in
-    /// the range.
+    /// Returns the inclusive start and the exclusive end of the range, where an end of `None` is
+    /// unbounded. Returns `None` if the range is empty.
     #[must_use]
     pub fn bounds(&self) -> Option<(Bytes, Option<Bytes>)> {
         let to = range_ends(self)?.to.map(End::to_bytes);
         Some((self.start().clone(), to))
     }
 
-    /// The rest of the range, after a query that did not return all keys. `last` is the last key
-    /// that it returned, and `reverse` the order of the query.
+    /// Returns the part of the range that remains after one page of a query. `last` is the last key
+    /// of the page, and `reverse` is the order of the query.
     #[must_use]
     pub fn after(&self, last: &[u8], reverse: bool) -> Self {
         let Some(ends) = range_ends(self) else {
             return self.clone();
         };
 
-        // The query has returned the last keys, so the rest is at the start.
+        // A reverse query returns the highest keys first, so the lower part of the range remains.
         if reverse {
             let from = Bytes::copy_from_slice(ends.from);
             return Self::Range(from, Some(Bytes::copy_from_slice(last)));
@@ -87,8 +87,8 @@ impl KeyRange {
         Self::Range(next.into(), ends.to.map(End::to_bytes))
     }
 
-    /// Copies the keys. The keys of a request are slices of its frame, and keep all of it in
-    /// memory.
+    /// Returns a deep copy of the range. The keys of a request are slices of its frame, and would
+    /// keep the whole frame in memory.
     pub fn copied(&self) -> Self {
         let copy = |key: &Bytes| Bytes::copy_from_slice(key);
         match self {
@@ -133,7 +133,7 @@ impl fmt::Display for KeyRange {
                 }
             }
             Self::Prefix(prefix) => write!(f, "{}*", escape(prefix)),
-            // This range is empty, but the text without an end would stand for one that is not.
+            // A range with an empty end key is empty, but the text `[FROM,)` would be unbounded.
             Self::Range(_, Some(to)) if to.is_empty() => f.write_str("[\\x00,\\x00)"),
             Self::Range(from, to) => {
                 let from = escape(from).replace(',', "\\x2c");
@@ -180,14 +180,15 @@ mod tests {
         }
     }
 
-    /// A key with many characters that have a meaning.
+    /// Generates keys that are full of the special characters of the range syntax.
     fn odd_key() -> impl Strategy<Value = Bytes> {
         let bytes = b"\\x05bfa*[,)\n\xff".to_vec();
         prop::collection::vec(prop::sample::select(bytes), 1..9).prop_map(Bytes::from)
     }
 
     proptest! {
-        /// A text that is copied from an error into a grant must allow exactly what was meant.
+        /// A range that is copied from an error message into a grant must cover exactly the same
+        /// keys.
         #[test]
         fn the_text_of_a_range_means_exactly_that_range(
             from in odd_key(),

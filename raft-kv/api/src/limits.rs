@@ -1,6 +1,6 @@
-//! Limits on what a node accepts. They are checked before a command is proposed or a query is
-//! answered. They are not checked when a command is applied, because every replica must apply what
-//! is in the log.
+//! The size limits of keys, values and requests. They are checked before a command is proposed or a
+//! query is served. They are not checked when a command is applied, because every replica must
+//! apply every entry of the log.
 //!
 //! Each command checks its own fields, in `Describe::validate`. For example, `Put` checks the size
 //! of its value.
@@ -9,9 +9,9 @@ use bytes::Bytes;
 
 use crate::{Command, KeyRange, Query, RequestError};
 
-/// The largest key, in bytes.
+/// The maximum size of a key, in bytes.
 pub const KEY_BYTES_MAX: usize = 4 << 10;
-/// The largest value, in bytes: 1.5 MiB, like the largest request of etcd.
+/// The maximum size of a value, in bytes: 1.5 MiB, like the request limit of etcd.
 pub const VALUE_BYTES_MAX: usize = 3 << 19;
 
 /// The maximum number of keys that one command may delete, because a replica does nothing else
@@ -39,7 +39,7 @@ pub fn validate_numbers(command: &Command) -> Result<(), RequestError> {
     raft_node_protocol::validate_numbers(command)
 }
 
-/// Checks a query's keys.
+/// Checks the sizes of a query's keys.
 ///
 /// # Errors
 /// [`RequestError::Invalid`] or [`RequestError::TooLarge`].
@@ -47,7 +47,7 @@ pub fn validate_query(query: &Query) -> Result<(), RequestError> {
     validate_range(&query.keys)
 }
 
-/// Checks a range's keys.
+/// Checks the sizes of a range's keys.
 ///
 /// # Errors
 /// [`RequestError::Invalid`] or [`RequestError::TooLarge`].
@@ -69,7 +69,7 @@ pub fn validate_range(range: &KeyRange) -> Result<(), RequestError> {
     }
 }
 
-/// Checks a key.
+/// Checks that a key is neither empty nor too long.
 ///
 /// # Errors
 /// [`RequestError::Invalid`] or [`RequestError::TooLarge`].
@@ -80,7 +80,7 @@ pub fn validate_key(key: &Bytes) -> Result<(), RequestError> {
     at_most("the key", key.len(), KEY_BYTES_MAX)
 }
 
-/// Checks a length, in bytes.
+/// Checks that a size in bytes is at most `max`. `what` names the field in the error.
 ///
 /// # Errors
 /// [`RequestError::TooLarge`].
@@ -88,7 +88,7 @@ pub fn at_most(what: &str, bytes: usize, max: usize) -> Result<(), RequestError>
     raft_node_protocol::at_most(what, bytes, max)
 }
 
-/// Checks a number of things.
+/// Checks that a count is at most `max`. `what` names the counted elements in the error.
 pub(super) fn count_at_most(what: &str, count: usize, max: usize) -> Result<(), RequestError> {
     if count <= max {
         Ok(())

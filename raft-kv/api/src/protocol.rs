@@ -1,4 +1,5 @@
-//! What the store adds to the requests, replies and errors of every node.
+//! The client protocol of the key-value store: the requests, replies and errors that it adds to the
+//! common protocol of all nodes.
 
 use bytes::Bytes;
 use raft_node_protocol::wire::Encoded;
@@ -27,7 +28,7 @@ pub type Response = raft_node_protocol::Response<Kv>;
 /// Why a [`Request`] failed.
 pub type RequestError = raft_node_protocol::RequestError<KvError>;
 
-// The positions in `KINDS`.
+// The request kinds of the store, as indexes into `Protocol::KINDS`.
 const WATCH: Kind = Kind::Service(0);
 const LEASE: Kind = Kind::Service(1);
 
@@ -77,16 +78,17 @@ impl Protocol for Kv {
             KvReply::Query(found) => found.content_bytes(),
             KvReply::Transaction(Ok(reply)) => read_bytes(&reply.steps),
             KvReply::Lease(LeaseReply::List { leases, .. }) => size_of_val(leases.as_slice()),
-            KvReply::Lease(LeaseReply::Info(Some(lease))) => {
-                let sizes = lease.keys.iter().map(|key| size_of_val(key) + key.len());
-                sizes.sum()
-            }
+            KvReply::Lease(LeaseReply::Info(Some(lease))) => lease
+                .keys
+                .iter()
+                .map(|key| size_of_val(key) + key.len())
+                .sum(),
             _ => 0,
         }
     }
 }
 
-/// The size of the replies to the steps of a transaction that only reads.
+/// The approximate memory size of the step replies of a read-only transaction, in bytes.
 fn read_bytes(steps: &[StepReply]) -> usize {
     let content = steps.iter().map(|step| match step {
         StepReply::Got(found) => found.content_bytes(),
@@ -96,7 +98,7 @@ fn read_bytes(steps: &[StepReply]) -> usize {
     size_of_val(steps) + content.sum::<usize>()
 }
 
-/// A request that only the store knows, and that needs no log entry.
+/// A request that is specific to the key-value store, and needs no log entry.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum KvRequest {
     /// Read keys.
@@ -105,7 +107,7 @@ pub enum KvRequest {
         query: Query,
         /// The consistency level of the read, and whether a follower serves it.
         freshness: Freshness,
-        /// Wait until this node has applied this index; 0 to answer at once.
+        /// Wait until this node has applied this index; 0 to respond at once.
         min_applied: u64,
     },
     /// Read or renew leases, linearizably.
@@ -120,17 +122,18 @@ pub enum KvRequest {
     },
     /// Read the users, roles and permissions, linearizably.
     Access,
-    /// Ask for the progress of a watch of this connection. When the node has applied `revision`, it
-    /// sends [`WatchReply::Progress`], unless the watch is behind. There is no other answer.
+    /// Request a progress notification for a watch of this connection. When the node has applied
+    /// `revision`, it sends [`WatchReply::Progress`], unless the watch is behind. There is no other
+    /// response.
     WatchProgress {
         /// The request id of the watch.
         request: u64,
-        /// The least revision of the progress.
+        /// The minimum revision that the notification must report.
         revision: Revision,
     },
     /// Execute a transaction that [only reads](Transaction::is_read_only), without a log entry.
     ReadTransaction {
-        /// The transaction.
+        /// The read-only transaction.
         transaction: Transaction,
         /// The consistency level of the read, and whether a follower serves it.
         freshness: Freshness,
@@ -154,10 +157,10 @@ pub enum KvReply {
     Transaction(Result<TransactionReply, Refusal>),
 }
 
-/// The access document.
+/// The reply to [`KvRequest::Access`]: the access document, and statistics about its users.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct AccessReply {
-    /// How many times the access document was changed.
+    /// The version of the access document: how many times it was changed.
     pub version: u64,
     /// The encoded document.
     #[serde(with = "packed::shared")]
@@ -166,7 +169,7 @@ pub struct AccessReply {
     /// user. Covers only the responding node, and omits requests that have been permitted since.
     #[serde(deserialize_with = "packed::list")]
     pub would_refuse: Vec<WouldRefuse>,
-    /// For how long the node has counted the requests in `would_refuse`, in milliseconds.
+    /// For how long the node has counted the requests in `would_reject`, in milliseconds.
     pub counted_ms: u64,
     /// The approximate size of the keys that each user wrote last, in bytes. The name is empty
     /// for clients without TLS.
@@ -175,7 +178,7 @@ pub struct AccessReply {
 }
 
 impl AccessReply {
-    /// The document.
+    /// Decodes the access document.
     ///
     /// # Errors
     /// If the document cannot be decoded.
@@ -184,7 +187,7 @@ impl AccessReply {
     }
 }
 
-/// Why the store has rejected a request. "Not applied" means that it never will be.
+/// Why the store has rejected a request. A request that "was not applied" never will be.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum KvError {
@@ -197,8 +200,8 @@ pub enum KvError {
     /// Permission denied. The request was not applied.
     #[error("{0}")]
     Forbidden(Denied),
-    /// The node has too many watches, or too many that are neither for a key nor for a short
-    /// prefix. Another node may have capacity.
+    /// The node has too many watches, or too many expensive watches: those that are neither for one
+    /// key nor for a short prefix. Another node may have capacity.
     #[error("there are too many watches; watches of single keys and short prefixes cost less")]
     TooManyWatches,
     /// The user has reached its storage quota, or the command would exceed both that quota and the
@@ -249,7 +252,7 @@ impl From<RevisionError> for RequestError {
 }
 
 impl From<Denied> for RequestError {
-    /// The lease of another user looks as if it did not exist.
+    /// Reports another user's lease as missing, and every other denial as forbidden.
     fn from(denied: Denied) -> Self {
         match denied.action {
             DeniedAction::UseLease(_) => Self::App(KvError::NoSuchLease),

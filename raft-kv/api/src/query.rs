@@ -1,4 +1,4 @@
-//! Reads of keys.
+//! Range queries, and the key-values that they return.
 
 use std::cmp::Ordering;
 use std::fmt;
@@ -38,7 +38,7 @@ impl KeyValue {
 }
 
 impl fmt::Debug for KeyValue {
-    /// Formats only the length of the value.
+    /// Formats the key-value with only the length of its value, to keep values out of logs.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("KeyValue")
             .field("key", &self.key)
@@ -51,7 +51,7 @@ impl fmt::Debug for KeyValue {
     }
 }
 
-/// Formats only the length of a value. Values do not belong in logs.
+/// A wrapper whose `Debug` output shows only the length of a value, to keep values out of logs.
 pub struct Hidden<'a>(pub &'a Bytes);
 
 impl fmt::Debug for Hidden<'_> {
@@ -68,13 +68,14 @@ pub struct Query {
     pub keys: KeyRange,
     /// The maximum number of keys to return; 0 for as many as fit into one reply.
     pub limit: u64,
-    /// Leaves out the values.
+    /// Whether to return the keys without their values.
     pub keys_only: bool,
-    /// Returns only the number of keys in the range. It ignores the bounds.
+    /// Whether to return only the number of keys in the range. The count ignores the revision
+    /// bounds.
     pub count_only: bool,
     /// The field to sort by. Keys with equal fields are in ascending order, also with `reverse`.
     pub sort_by: SortBy,
-    /// Sorts in descending order.
+    /// Whether to sort in descending order.
     pub reverse: bool,
     /// The lowest create revision; 0 for no bound.
     pub min_create_revision: Revision,
@@ -84,12 +85,12 @@ pub struct Query {
     pub min_mod_revision: Revision,
     /// The highest mod revision; 0 for no bound.
     pub max_mod_revision: Revision,
-    /// Reads the state right after this revision; 0 for the newest.
+    /// The revision at which to read the store; 0 for the newest.
     pub revision: Revision,
 }
 
 impl Query {
-    /// Reads all of a range as it is now, in key order.
+    /// Creates a query for all keys of a range, at the newest revision and in key order.
     #[must_use]
     pub fn new(keys: KeyRange) -> Self {
         Self {
@@ -119,7 +120,8 @@ impl Query {
         !self.count_only && (self.sort_by != SortBy::Key || bounds != [0; 4])
     }
 
-    /// Whether keys are read from last to first. Other orders sort an ascending range.
+    /// Whether the range is scanned in descending key order. A query that sorts by another field
+    /// scans in ascending order.
     pub fn is_key_order_reversed(&self) -> bool {
         self.reverse && self.sort_by == SortBy::Key
     }
@@ -131,7 +133,8 @@ impl Query {
             && within(modified, self.min_mod_revision, self.max_mod_revision)
     }
 
-    /// Turns all keys of the range, in ascending order, into the reply to this query.
+    /// Applies the query's sort order, limit and `keys_only` to `reply`, which must hold all keys
+    /// of the range in ascending order.
     pub fn sort_and_limit(&self, found: &mut QueryReply) {
         let kvs = &mut found.kvs;
         // The sort is stable, so equal fields keep the order of the keys.
@@ -181,20 +184,20 @@ pub enum SortBy {
     Value,
 }
 
-/// The keys that a query has found.
+/// The reply to a [`Query`].
 #[derive(Clone, PartialEq, Eq, Default, Debug, Serialize, Deserialize)]
 pub struct QueryReply {
-    /// The keys.
+    /// The matching key-values, in the requested order.
     #[serde(deserialize_with = "packed::list")]
     pub kvs: Vec<KeyValue>,
     /// The number of keys in the range, regardless of the revision bounds and the limit.
     pub count: u64,
-    /// Whether a limit left out keys.
+    /// Whether more keys match than the limit or the size of a reply allowed.
     pub more: bool,
 }
 
 impl QueryReply {
-    /// About how much memory the key-values take, in bytes.
+    /// The approximate memory size of the key-values, in bytes.
     #[must_use]
     pub fn content_bytes(&self) -> usize {
         let sizes = self.kvs.iter().map(|kv| kv.key.len() + kv.value.len());

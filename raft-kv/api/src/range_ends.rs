@@ -1,5 +1,5 @@
-//! The two ends of a range of keys. The execution of commands and access control use the same
-//! ones, so a request cannot reach other keys than were checked.
+//! The start and end bounds of a key range. Command execution and access control use the same
+//! bounds, so a request cannot reach keys that were not checked.
 
 use std::cmp::Ordering;
 
@@ -7,16 +7,17 @@ use bytes::Bytes;
 
 use crate::KeyRange;
 
-/// The ends of a range with possible keys.
+/// The inclusive start and the exclusive end of a non-empty key range.
 #[derive(Clone, Copy, Debug)]
 pub struct RangeEnds<'a> {
-    /// The first key.
+    /// The first key of the range.
     pub from: &'a [u8],
     /// The first key after the range. None if the range extends to the last key.
     pub to: Option<End<'a>>,
 }
 
-/// A key that consists of borrowed bytes and perhaps one more, so that it needs no allocation.
+/// The exclusive end of a key range. It is a borrowed prefix with an optional last byte, so that
+/// computing it needs no allocation.
 #[derive(Clone, Copy, Debug)]
 pub struct End<'a> {
     start: &'a [u8],
@@ -24,24 +25,24 @@ pub struct End<'a> {
 }
 
 impl End<'_> {
-    /// Compares it with a key.
+    /// Compares this end of a range with a key.
     #[expect(clippy::should_implement_trait, reason = "it compares with a key")]
     pub fn cmp(self, key: &[u8]) -> Ordering {
         match key.split_at_checked(self.start.len()) {
             Some((start, rest)) => (self.start.cmp(start)).then(self.last.as_slice().cmp(rest)),
-            // The key is shorter than the common part, so the last byte cannot decide.
+            // The key is shorter than the prefix, so the last byte cannot decide.
             None => self.start.cmp(key),
         }
     }
 
-    /// The first key after the range.
+    /// Copies the end into an owned key.
     #[must_use]
     pub fn to_bytes(self) -> Bytes {
         [self.start, self.last.as_slice()].concat().into()
     }
 }
 
-/// The ends of a range. None if no key can be in it.
+/// Returns the start and the exclusive end of a range, or `None` if the range is empty.
 pub fn range_ends(keys: &KeyRange) -> Option<RangeEnds<'_>> {
     match keys {
         KeyRange::Key(key) => Some(key_ends(key)),
@@ -61,7 +62,7 @@ pub fn range_ends(keys: &KeyRange) -> Option<RangeEnds<'_>> {
     }
 }
 
-/// The ends of a range with one key.
+/// Returns the start and the exclusive end of the range that contains only `key`.
 pub fn key_ends(key: &[u8]) -> RangeEnds<'_> {
     // The next possible key has an additional zero byte.
     let next = End {
@@ -76,7 +77,7 @@ pub fn key_ends(key: &[u8]) -> RangeEnds<'_> {
 
 /// The first key after all keys with a prefix. None if there is no such key.
 fn successor(prefix: &[u8]) -> Option<End<'_>> {
-    // The highest byte cannot rise, so the byte before it does, and the rest is dropped.
+    // Drop trailing 0xff bytes, which cannot be incremented, and increment the byte before them.
     let last = prefix.iter().rposition(|&byte| byte != u8::MAX)?;
     let (start, rest) = prefix.split_at_checked(last)?;
     let last = rest.first()?.checked_add(1)?;

@@ -1,4 +1,4 @@
-//! Sets of keys that consist of ranges.
+//! `RangeSet`: a union of key ranges.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -7,10 +7,10 @@ use bytes::Bytes;
 
 use crate::KeyRange;
 
-/// A set of keys that consists of ranges.
+/// A set of keys, stored as disjoint key ranges.
 #[derive(Clone, Debug, Default)]
 pub struct RangeSet {
-    /// The ranges by their first key, each with the first key after it. They do not overlap.
+    /// The disjoint ranges, as a map from inclusive start to exclusive end. `None` is unbounded.
     ranges: BTreeMap<Bytes, Option<Bytes>>,
 }
 
@@ -34,7 +34,7 @@ impl RangeSet {
         self.contains(&from) || next.is_some_and(|(first, _)| is_within(first))
     }
 
-    /// Adds a range, and merges it with those that it touches.
+    /// Adds a range, and merges it with all overlapping and adjacent ranges.
     pub fn add(&mut self, keys: &KeyRange) {
         let Some((mut from, mut to)) = keys.bounds() else {
             return;
@@ -67,8 +67,9 @@ impl RangeSet {
 
     /// The ranges in ascending order.
     pub fn iter(&self) -> impl Iterator<Item = KeyRange> {
-        let ranges = self.ranges.iter();
-        ranges.map(|(from, to)| KeyRange::Range(from.clone(), to.clone()))
+        self.ranges
+            .iter()
+            .map(|(from, to)| KeyRange::Range(from.clone(), to.clone()))
     }
 
     /// The parts of a range that are not in the set, in ascending order.
@@ -80,16 +81,18 @@ impl RangeSet {
         };
         let is_within = |first: &Bytes| to.as_ref().is_none_or(|to| first < to);
 
-        // This one may contain the start.
+        // The last range that begins before `keys` may contain the start of `keys`.
         let before = self.ranges.range::<Bytes, _>(..&next).next_back();
-        let inside = self.ranges.range::<Bytes, _>(&next..);
-        let inside = inside.take_while(|(first, _)| is_within(first));
+        let inside = self
+            .ranges
+            .range::<Bytes, _>(&next..)
+            .take_while(|(first, _)| is_within(first));
 
         for (first, end) in before.into_iter().chain(inside) {
             if next < *first {
                 gaps.push(KeyRange::Range(next.clone(), Some(first.clone())));
             }
-            // This range extends to the last key.
+            // After an unbounded range, there is no further gap.
             let Some(end) = end else { return gaps };
             next = next.max(end.clone());
         }

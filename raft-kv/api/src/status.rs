@@ -1,8 +1,9 @@
-//! The figures that the store adds to the status of a node.
+//! The counts of keys, leases and watches that the store adds to the status of a node.
 
 use crate::{NodeStatus, StoreCounts};
 
-/// The [counts](NodeStatus::store) of a node that runs the store.
+/// Accessors for the [counts](NodeStatus::store) of keys, leases and watches in the status of a
+/// node.
 pub trait KvStatus {
     /// The number of keys. None if the node replicates another state machine.
     fn keys(&self) -> Option<u64>;

@@ -6,46 +6,48 @@ pub use raft_node_protocol::wire::*;
 
 use crate::{Command, Request, Response};
 
-/// The most key-values in a response.
+/// The maximum number of key-values in a response.
 pub const KEY_VALUES_MAX: usize = RESPONSE_LIST_MAX;
 
-/// [`wire::decode_command`] for the store.
+/// Decodes a command of the store. See [`wire::decode_command`].
 ///
 /// # Errors
-/// What is wrong with the bytes.
+/// If the bytes cannot be decoded.
 pub fn decode_command(bytes: Bytes) -> Result<Command, DecodeError> {
     wire::decode_command(bytes)
 }
 
-/// [`wire::decode_request`] for the store.
+/// Decodes a request to the store. See [`wire::decode_request`].
 ///
 /// # Errors
-/// What is wrong with the bytes.
+/// If the bytes cannot be decoded.
 pub fn decode_request(bytes: Bytes) -> Result<Request, DecodeError> {
     wire::decode_request(bytes)
 }
 
-/// [`wire::decode_response`] for the store.
+/// Decodes a response of the store. See [`wire::decode_response`].
 ///
 /// # Errors
-/// What is wrong with the bytes.
+/// If the bytes cannot be decoded.
 pub fn decode_response(bytes: Bytes) -> Result<Response, DecodeError> {
     wire::decode_response(bytes)
 }
 
-/// Finds the key that an operation puts, without decoding the rest.
+/// Returns the key of an encoded put, without decoding the rest. `None` for other operations.
 pub fn key_put(operation: &[u8]) -> Option<&[u8]> {
-    const PUT: u32 = 0;
-    // An operation begins with its number, and a put with its key.
-    let (begin, _) = postcard::take_from_bytes::<(u32, &[u8])>(operation).ok()?;
-    (begin.0 == PUT).then_some(begin.1)
+    const PUT_VARIANT: u32 = 0;
+    // An encoded operation begins with its variant number, and a put continues with its key.
+    let ((variant, key), _) = postcard::take_from_bytes::<(u32, &[u8])>(operation).ok()?;
+    (variant == PUT_VARIANT).then_some(key)
 }
 
-/// The number of conditions of a put, without decoding them. None for other operations.
+/// Returns the number of conditions of an encoded put, without decoding them. `None` for other
+/// operations.
 pub fn put_condition_count(operation: &[u8]) -> Option<usize> {
-    /// The number of the operation, then the fields of a put, then the length of the list.
-    type Begin<'a> = (u32, &'a [u8], &'a [u8], u64, [bool; 3], usize);
+    /// The start of an encoded put: the variant number, the fields of [`Put`](crate::Put), and the
+    /// number of conditions.
+    type EncodedPutStart<'a> = (u32, &'a [u8], &'a [u8], u64, [bool; 3], usize);
     key_put(operation)?;
-    let (begin, _) = postcard::take_from_bytes::<Begin<'_>>(operation).ok()?;
-    Some(begin.5)
+    let ((.., count), _) = postcard::take_from_bytes::<EncodedPutStart<'_>>(operation).ok()?;
+    Some(count)
 }

@@ -1,7 +1,6 @@
-//! Specifies what the key-value store adds to the commands, requests and responses of every node.
-//! The id of its protocol is 1. `raft-kv/node/protocol/src/wire_format.rs` has the rules for all
-//! encodings, and explains *packed*. The golden bytes of every type are in
-//! `raft-kv/api/tests/wire/`.
+//! The wire format of the key-value store's commands, requests and responses. The id of its
+//! protocol is 1. `raft-kv/node/protocol/src/wire_format.rs` has the rules for all encodings, and
+//! explains *packed*. The golden bytes of every type are in `raft-kv/api/tests/wire/`.
 //!
 //! # Operation
 //!
@@ -45,7 +44,7 @@
 //!
 //! | field | type |
 //! |---|---|
-//! | closed | `bool` |
+//! | authentication is enabled | `bool` |
 //! | users | list of: name, user |
 //! | roles | list of: name, list of grants, `Option` of the limit on data |
 //! | removed users | list of names |
@@ -76,12 +75,12 @@
 //! | variant | the read is | a follower |
 //! |---|---|---|
 //! | 0 | linearizable | names the leader |
-//! | 1 | stale | answers from its present state |
-//! | 2 | linearizable | answers when it has applied the leader's commit index; rejects the read soon if it lags |
-//! | 3 | linearizable | does the same, but waits for up to an election timeout |
+//! | 1 | stale | responds from its current state |
+//! | 2 | linearizable | responds when it has applied the leader's commit index; rejects the read soon if it lags |
+//! | 3 | linearizable | as for variant 2, but waits for up to an election timeout |
 //!
-//! A follower may not know a new right yet, or may have a shorter history. So after any error for
-//! variant 2, a client should ask the leader.
+//! A follower may not know a new permission yet, or may have a shorter history. So after any error
+//! for variant 2, a client should ask the leader.
 //!
 //! A watch gets many responses with its own request id, until one of them is an error or says that
 //! the watch has ended. From protocol 3 on, the first response is an error or says that the watch
@@ -98,7 +97,7 @@
 //! | 1 | to a query of leases | 0 a lease: `Option` of lease, time to live, `Option` of time left (`u64` each, in milliseconds), list of keys, more `bool`; 1 leases: list of lease and time to live, more `bool`; 2 kept alive: time to live |
 //! | 2 | to a watch | 0 changes: list of changes, unfinished `bool`; 1 progress: revision `u64`; 2 ended; 3 started; 4 progress of several watches: revision `u64`, list of request ids `u64` |
 //! | 3 | the access document | version `u64`; the document: bytes; while authentication is disabled, a list of what would be rejected otherwise: the last denial, how long ago in milliseconds `u64`, how often `u64`; for how long they were counted in milliseconds `u64`; list of users with the bytes of their data `u64` |
-//! | 4 | to a transaction that only reads | 0 and the fields of "transaction" below, or 1 and those of "refused" |
+//! | 4 | to a transaction that only reads | 0 and the fields of "transaction" below, or 1 and those of "rejected" |
 //!
 //! A *key-value* is key, value (bytes each), create revision, mod revision, version, lease (`u64`
 //! each). A change is a revision `u64` and a list of events: 0 put: key-value, previous `Option` of
@@ -112,7 +111,7 @@
 //! | variant | reply to a command | fields |
 //! |---|---|---|
 //! | 0 | the remaining times of leases are recorded | |
-//! | 1 | refused | 0 no such lease, 1 no such key, 2 too many leases, 3 a future revision, 4 the response does not fit into one reply, 5 too many keys to sort or filter, 6 forbidden: a denial, 7 the access document has another version: `u64`, 8 the new access document lacks a user: text, 9 the access document cannot be decoded, 10 too many keys to delete, 11 too many keys of the lease, 12 too many values to sort, 13 the lease exists, 14 an alarm: its kind, 15 too many alarms, 16 the new access document removes a user and keeps it: text |
+//! | 1 | rejected | 0 no such lease, 1 no such key, 2 too many leases, 3 a future revision, 4 the response does not fit into one reply, 5 too many keys to sort or filter, 6 forbidden: a denial, 7 the access document has another version: `u64`, 8 the new access document lacks a user: text, 9 the access document cannot be decoded, 10 too many keys to delete, 11 too many keys of the lease, 12 too many values to sort, 13 the lease exists, 14 an alarm: its kind, 15 too many alarms, 16 the new access document removes a user and keeps it: text |
 //! | 2 | condition failed | current `Option` of key-value, revision `u64` |
 //! | 3 | put | revision `u64`, previous `Option` of key-value |
 //! | 4 | deleted | count `u64`, revision `u64`, previous: list of key-values |

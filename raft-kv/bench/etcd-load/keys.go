@@ -14,7 +14,7 @@ import (
 )
 
 const (
-	// The limits for a transaction that fills the cluster. etcd refuses much larger ones.
+	// The limits for a transaction that fills the cluster. etcd rejects much larger ones.
 	fillKeysMax  = 128
 	fillBytesMax = 512 << 10
 	// Values are cut from this many random bytes, so that nothing on the way can compress them.

@@ -2,7 +2,7 @@
 // For locks, it also drives ZooKeeper.
 //
 // Each client sends its next request when it has the previous reply or, with -rate, when the
-// request is due. A failed request is counted. A wrong reply ends the program, because the results
+// request is due. A failed request is counted. A wrong reply ends the process, because the results
 // of such a cluster are useless.
 package main
 
@@ -40,7 +40,7 @@ var (
 const (
 	requestTimeout = 10 * time.Second
 	setUpTimeout   = time.Minute
-	// Without a pause, refused requests would make a busy loop.
+	// Without a pause, rejected requests would make a busy loop.
 	failurePause = 10 * time.Millisecond
 )
 
@@ -166,7 +166,7 @@ func connect(nodes ...string) *clientv3.Client {
 	return must(clientv3.New(config))
 }
 
-// check ends the program after an error.
+// check ends the process after an error.
 func check(err error) {
 	if err != nil {
 		log.Fatal(err)

@@ -1,4 +1,4 @@
-// Collects latencies and processor times, and makes the report of them.
+// Collects latencies and CPU times, and makes the report.
 
 package main
 
@@ -16,14 +16,14 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// report is the output of the program. Times are in microseconds.
+// report is the output of etcd-load. Times are in microseconds.
 type report struct {
 	Rate       float64 `json:"ops_per_second"`
 	P50        int64   `json:"p50_us"`
 	P99        int64   `json:"p99_us"`
 	ServerTime float64 `json:"server_cpu_us_per_op"`
 	ClientTime float64 `json:"client_cpu_us_per_op"`
-	// The cores that other programs and the kernel's threads kept busy.
+	// The cores that other processes and the kernel's threads kept busy.
 	OtherCores float64 `json:"other_cores"`
 	Errors     int     `json:"errors"`
 	FirstError string  `json:"first_error,omitempty"`
@@ -100,7 +100,7 @@ func (r *recorder) report(before, after usage) report {
 	}
 }
 
-// usage is the processor time that was used up to some moment.
+// usage is the CPU time that was used up to some moment.
 type usage struct {
 	at                       time.Time
 	servers, client, machine time.Duration
@@ -128,7 +128,7 @@ func processorTime(pid int) time.Duration {
 	return time.Duration(used.Nano())
 }
 
-// machineTime is the time for which the processors were busy, all together.
+// machineTime is the time for which the CPUs were busy, all together.
 func machineTime() time.Duration {
 	const tick = 10 * time.Millisecond
 

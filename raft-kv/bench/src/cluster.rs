@@ -1,4 +1,4 @@
-//! Runs a cluster of any side on this machine, with the default settings of its program.
+//! Runs a cluster of any side on this machine, with the default settings of its binary.
 
 use std::fmt::{self, Display, Formatter};
 use std::io;
@@ -24,15 +24,15 @@ use crate::run::{self, Run};
 use crate::zookeeper;
 
 const ETCD_SYNCS: &str = "etcd_disk_wal_fsync_duration_seconds_count";
-const ASK_WITHIN: Duration = Duration::from_secs(2);
-const READY_WITHIN: Duration = Duration::from_secs(60);
+const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
+const READY_TIMEOUT: Duration = Duration::from_secs(60);
 /// The time limit for a request of the load generator.
-const REQUEST_WITHIN: Duration = Duration::from_secs(10);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// Above this size of values, etcd gets a larger quota than its default of 2 GiB, because it keeps
 /// all versions of a key.
 const LARGE_VALUE_BYTES: usize = 4096;
 
-/// What is measured. In a ratio, the earlier side is divided by the later one.
+/// A system that is measured. In a ratio, the earlier side is divided by the later one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Side {
     RaftKv,
@@ -61,17 +61,17 @@ impl Display for Side {
 }
 
 /// The status of a node.
-struct View {
-    leads: bool,
+struct NodeView {
+    is_leader: bool,
     applied: u64,
-    /// The syncs of its log. etcd has them only in its metrics.
+    /// The number of log syncs. 0 for etcd, which has this number only in its metrics.
     syncs: u64,
 }
 
 /// The port on which a node of etcd or ZooKeeper serves the other nodes.
 struct PeerPort {
     listen: SocketAddr,
-    /// Where the other nodes reach it. With a distance, that is the forwarder.
+    /// The address that the other nodes dial. With `--round-trip`, it belongs to the forwarder.
     advertised: SocketAddr,
 }
 
@@ -80,15 +80,15 @@ pub(crate) struct Cluster<'a> {
     run: &'a Run,
     side: Side,
     local: LocalCluster,
-    /// Empty for raft-kv.
+    /// The peer port of each node of etcd or ZooKeeper. Empty for raft-kv.
     peer_ports: Vec<PeerPort>,
     /// ZooKeeper has a third port for its elections.
     election_ports: Vec<u16>,
     /// More options for our nodes.
     options: Vec<String>,
     large_values: bool,
-    /// Requests the status of our nodes. None for the other sides.
-    asker: Option<Client>,
+    /// The client that requests the status of our nodes. `None` for the other sides.
+    status_client: Option<Client>,
 }
 
 impl Cluster<'_> {
@@ -103,7 +103,7 @@ impl Cluster<'_> {
         run::empty(&dir)?;
         let local = LocalCluster::new(Settings {
             binaries: Binaries {
-                server: run.program(side),
+                server: run.binary(side),
                 client: run.programs.raft_cli.clone(),
             },
             data_dir: dir,
@@ -125,17 +125,17 @@ impl Cluster<'_> {
             election_ports: free_ports(if side == Side::ZooKeeper { nodes } else { 0 })?,
             options: Vec::new(),
             large_values: value_size > LARGE_VALUE_BYTES,
-            asker: None,
+            status_client: None,
         };
         if matches!(side, Side::Etcd | Side::ZooKeeper) {
             cluster.open_peer_ports()?;
         } else {
-            let options = cluster.options(ASK_WITHIN);
-            cluster.asker = Some(Client::connect(cluster.endpoints(), options)?);
+            let options = cluster.options(STATUS_TIMEOUT);
+            cluster.status_client = Some(Client::connect(cluster.endpoints(), options)?);
         }
 
         cluster.start_all()?;
-        cluster.leader_within(READY_WITHIN).await?;
+        cluster.wait_for_leader(READY_TIMEOUT).await?;
         Ok(cluster)
     }
 
@@ -203,11 +203,11 @@ impl Cluster<'_> {
         restarted.context("cannot run a node in another group, which needs root")
     }
 
-    /// Restarts a node as systemd does: stops it with SIGTERM, and waits until it reports `READY=1`.
+    /// Restarts a node as systemd does: sends SIGTERM, starts it, and waits for `READY=1`.
     pub(crate) async fn restart_gracefully(&mut self, node: usize) -> Result<()> {
         let process = self.local.node(id(node))?;
         process.ask_to_stop()?;
-        process.wait(READY_WITHIN)?;
+        process.wait(READY_TIMEOUT)?;
 
         let name = format!("raft-kv-bench-{}", std::process::id());
         let socket = unix::UnixDatagram::bind_addr(&unix::SocketAddr::from_abstract_name(&name)?)?;
@@ -217,13 +217,13 @@ impl Cluster<'_> {
 
         let mut message = [0; 256];
         while !message.starts_with(b"READY=1") {
-            let received = timeout(READY_WITHIN, supervisor.recv(&mut message)).await;
+            let received = timeout(READY_TIMEOUT, supervisor.recv(&mut message)).await;
             received.context("a restarted node does not become ready")??;
         }
         Ok(())
     }
 
-    /// Kills a node, starts it as the argument of another command, and waits until it has caught up.
+    /// Kills a node, starts it under a wrapper command, and waits until it has caught up.
     async fn restart_under(&mut self, node: usize, wrapper: &str) -> Result<()> {
         let applied = self.applied(node).await?;
         self.kill(node)?;
@@ -231,9 +231,9 @@ impl Cluster<'_> {
 
         let begun = Instant::now();
         while !self.applied(node).await.is_ok_and(|now| now >= applied) {
-            self.leader_within(READY_WITHIN).await?;
+            self.wait_for_leader(READY_TIMEOUT).await?;
             ensure!(
-                begun.elapsed() < READY_WITHIN,
+                begun.elapsed() < READY_TIMEOUT,
                 "a restarted node does not catch up"
             );
             sleep(Duration::from_millis(20)).await;
@@ -249,22 +249,22 @@ impl Cluster<'_> {
     pub(crate) async fn move_leader(&mut self, to: usize) -> Result<()> {
         let begun = Instant::now();
         loop {
-            let leader = self.leader_within(READY_WITHIN).await?;
+            let leader = self.wait_for_leader(READY_TIMEOUT).await?;
             if leader == to {
                 return Ok(());
             }
-            ensure!(begun.elapsed() < READY_WITHIN, "leadership does not move");
+            ensure!(begun.elapsed() < READY_TIMEOUT, "leadership does not move");
             // Both sides have etcd's API. The transfer fails while the target is far behind.
-            let connect = |node| Etcd::connect(self.endpoint(node), REQUEST_WITHIN);
+            let connect = |node| Etcd::connect(self.endpoint(node), REQUEST_TIMEOUT);
             let status = connect(to).await?.status().await?;
             let id = status.header.context("the status has no header")?.member_id;
             let _ = connect(leader).await?.move_leader(id).await;
         }
     }
 
-    /// Starts a node as the argument of another command, which may be empty.
+    /// Starts a node under a wrapper command, which may be empty.
     fn start_under(&mut self, node: usize, wrapper: &str) -> Result<()> {
-        let program = self.run.program(self.side);
+        let binary = self.run.binary(self.side);
         let arguments = match self.side {
             Side::Etcd => self.etcd_arguments(node),
             Side::ZooKeeper => self.zookeeper_arguments(node)?,
@@ -273,7 +273,7 @@ impl Cluster<'_> {
 
         let mut command = tied_command();
         command.args(wrapper.split_whitespace());
-        command.arg(program).args(arguments);
+        command.arg(binary).args(arguments);
         self.local.node(id(node))?.start_command(&mut command)
     }
 
@@ -328,7 +328,7 @@ impl Cluster<'_> {
 
     /// Waits for a leader, and returns its endpoint.
     pub(crate) async fn leader_endpoint(&mut self) -> Result<String> {
-        let leader = self.leader_within(READY_WITHIN).await?;
+        let leader = self.wait_for_leader(READY_TIMEOUT).await?;
         Ok(self.endpoint(leader))
     }
 
@@ -377,10 +377,10 @@ impl Cluster<'_> {
 
     /// Opens connections to the leader.
     pub(crate) async fn connect(&mut self, connections: u32) -> Result<Vec<Backend>> {
-        let leader = self.leader_within(READY_WITHIN).await?;
+        let leader = self.wait_for_leader(READY_TIMEOUT).await?;
         let mut backends = Vec::new();
         for _ in 0..connections {
-            backends.push(self.connect_to(leader, REQUEST_WITHIN).await?);
+            backends.push(self.connect_to(leader, REQUEST_TIMEOUT).await?);
         }
         Ok(backends)
     }
@@ -390,7 +390,7 @@ impl Cluster<'_> {
         let connect = |_| {
             Ok(Client::connect(
                 self.endpoints(),
-                self.options(REQUEST_WITHIN),
+                self.options(REQUEST_TIMEOUT),
             )?)
         };
         (0..count).map(connect).collect()
@@ -415,12 +415,12 @@ impl Cluster<'_> {
     ///
     /// # Errors
     /// If no node leads within this time, or a server has ended.
-    pub(crate) async fn leader_within(&mut self, within: Duration) -> Result<usize> {
+    pub(crate) async fn wait_for_leader(&mut self, within: Duration) -> Result<usize> {
         let begun = Instant::now();
         loop {
             self.local.all_well()?;
             for node in 0..self.len() {
-                if self.pid(node).is_ok() && self.view(node).await.is_ok_and(|view| view.leads) {
+                if self.pid(node).is_ok() && self.view(node).await.is_ok_and(|view| view.is_leader) {
                     return Ok(node);
                 }
             }
@@ -454,49 +454,51 @@ impl Cluster<'_> {
     pub(crate) async fn metric(&self, node: usize, name: &str) -> Result<f64> {
         let endpoint = self.endpoint(node);
         let http = Http::plain(&endpoint);
-        let response = spawn_blocking(move || http.get("/metrics")).await?;
-        let response = response.with_context(|| format!("{endpoint} does not send its metrics"))?;
+        let response = spawn_blocking(move || http.get("/metrics"))
+            .await?
+            .with_context(|| format!("{endpoint} does not send its metrics"))?;
         let text = response.text();
 
         let values = text.lines().filter_map(|line| {
             let rest = line
                 .strip_prefix(name)
-                .filter(|it| it.starts_with([' ', '{']))?;
+                .filter(|suffix| suffix.starts_with([' ', '{']))?;
             rest.rsplit(' ').next()?.parse::<f64>().ok()
         });
         let sum = values.reduce(|sum, value| sum + value);
         sum.with_context(|| format!("{endpoint} has no metric {name}"))
     }
 
-    async fn view(&self, node: usize) -> Result<View> {
+    async fn view(&self, node: usize) -> Result<NodeView> {
         let endpoint = self.endpoint(node);
-        if let Some(asker) = &self.asker {
-            let status = raw::status(&asker.timeout(ASK_WITHIN), &endpoint).await;
-            let status = status.map_err(|answer| anyhow!("{endpoint}: {answer:?}"))?;
-            return Ok(View {
-                leads: status.is_leader(),
+        if let Some(status_client) = &self.status_client {
+            let status = raw::status(&status_client.timeout(STATUS_TIMEOUT), &endpoint)
+                .await
+                .map_err(|error| anyhow!("{endpoint}: {error:?}"))?;
+            return Ok(NodeView {
+                is_leader: status.is_leader(),
                 applied: status.applied,
                 syncs: status.syncs,
             });
         }
         if self.side == Side::ZooKeeper {
-            return Ok(View {
-                leads: timeout(ASK_WITHIN, zookeeper::leads(&endpoint)).await??,
+            return Ok(NodeView {
+                is_leader: timeout(STATUS_TIMEOUT, zookeeper::is_leader(&endpoint)).await??,
                 applied: 0,
                 syncs: 0,
             });
         }
-        let status = Etcd::connect(endpoint, ASK_WITHIN).await?.status().await?;
+        let status = Etcd::connect(endpoint, STATUS_TIMEOUT).await?.status().await?;
         let me = status.header.map_or(0, |header| header.member_id);
-        Ok(View {
+        Ok(NodeView {
             // Without a leader, etcd reports the leader 0.
-            leads: me != 0 && status.leader == me,
+            is_leader: me != 0 && status.leader == me,
             applied: status.raft_applied_index,
             syncs: 0,
         })
     }
 
-    /// The processor time of all nodes together.
+    /// The CPU time of all nodes together.
     pub(crate) fn cpu_seconds(&self) -> Result<f64> {
         let each = self.pids().into_iter().map(usage::processor_time);
         Ok(each.sum::<io::Result<Duration>>()?.as_secs_f64())
@@ -528,15 +530,15 @@ impl Cluster<'_> {
         (0..self.len()).try_for_each(|node| self.resume_node(node))?;
         let begun = Instant::now();
         loop {
-            let leader = self.leader_within(READY_WITHIN).await?;
-            let mut backend = self.connect_to(leader, ASK_WITHIN).await?;
+            let leader = self.wait_for_leader(READY_TIMEOUT).await?;
+            let mut backend = self.connect_to(leader, STATUS_TIMEOUT).await?;
             // This key is higher than all measured ones.
             let written = backend.put(u64::from(u32::MAX), b"settled".to_vec()).await;
             backend.close().await;
             match written {
                 Ok(_) => return Ok(()),
                 Err(failed) => ensure!(
-                    begun.elapsed() < READY_WITHIN,
+                    begun.elapsed() < READY_TIMEOUT,
                     "no write was acknowledged after a pause: {}",
                     failed.message
                 ),

@@ -6,20 +6,20 @@ use anyhow::{Result, anyhow, ensure};
 use tokio::time::sleep;
 
 use crate::backend::Backend;
-use crate::cells::{Shape, close};
+use crate::load_matrix::{Shape, close};
 use crate::cluster::Cluster;
 use crate::load::Connection;
 use crate::run::Run;
 use crate::table::{Sample, Table};
 
-const GIVE_UP: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 /// The time of puts before the deletion and after it. Nodes write their history afterwards.
-const AROUND: Duration = Duration::from_secs(2);
+const MARGIN_TIME: Duration = Duration::from_secs(2);
 
 /// Measures one turn.
 pub(crate) async fn measure(run: &Run, turn: u32, table: &mut Table) -> Result<()> {
     for side in run.sides(turn) {
-        let (mut cluster, _) = Shape::of(run).filled(run, side).await?;
+        let (mut cluster, _) = Shape::of(run).start_filled(run, side).await?;
         let sample = delete(&mut cluster, run.keys.into()).await?;
         table.add(&format!("{} keys", run.keys), side, sample);
     }
@@ -27,23 +27,23 @@ pub(crate) async fn measure(run: &Run, turn: u32, table: &mut Table) -> Result<(
 }
 
 async fn delete(cluster: &mut Cluster<'_>, keys: u64) -> Result<Sample> {
-    let leader = cluster.leader_within(GIVE_UP).await?;
-    let mut deleter = cluster.connect_to(leader, GIVE_UP).await?;
-    let mut writer = cluster.connect_to(leader, GIVE_UP).await?;
+    let leader = cluster.wait_for_leader(TIMEOUT).await?;
+    let mut deleter = cluster.connect_to(leader, TIMEOUT).await?;
+    let mut writer = cluster.connect_to(leader, TIMEOUT).await?;
 
     // The other client writes the first key after the deleted ones.
-    let (before, ()) = longest_put(&mut writer, keys, sleep(AROUND)).await?;
+    let (before, ()) = longest_put(&mut writer, keys, sleep(MARGIN_TIME)).await?;
     let deletion = async {
         let begun = Instant::now();
         let count = deleter.delete_below(keys).await;
         let took = begun.elapsed();
-        sleep(AROUND).await;
+        sleep(MARGIN_TIME).await;
         (count, took)
     };
     let (meanwhile, (count, took)) = longest_put(&mut writer, keys, deletion).await?;
 
     ensure!(count? == keys, "not all keys were deleted");
-    let is_same_leader = cluster.leader_within(GIVE_UP).await? == leader;
+    let is_same_leader = cluster.wait_for_leader(TIMEOUT).await? == leader;
     ensure!(is_same_leader, "the deletion has changed the leader");
     close(&[deleter, writer]).await;
 

@@ -12,7 +12,7 @@ use anyhow::{Context, Result, anyhow};
 use rustix::fs::{major, minor, syncfs};
 use tokio::time::sleep;
 
-use crate::cells::{Shape, close};
+use crate::load_matrix::{Shape, close};
 use crate::run::Run;
 use crate::table::Table;
 
@@ -67,7 +67,7 @@ pub(crate) async fn measure(run: &Run, turn: u32, table: &mut Table) -> Result<(
                 keys: KEYS,
                 value_size: load.value_size,
             };
-            let (mut cluster, keys) = shape.filled(run, side).await?;
+            let (mut cluster, keys) = shape.start_filled(run, side).await?;
             let mut backends = cluster.connect(1).await?;
 
             let before = bytes_written(&run.data_dir()).await?;

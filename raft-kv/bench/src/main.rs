@@ -4,7 +4,6 @@
 //! It prints a table after each part, and does not judge it. `cargo xtask bench cluster` runs it.
 
 mod backend;
-mod cells;
 mod clients;
 mod cluster;
 mod coordination;
@@ -13,20 +12,21 @@ mod disk_writes;
 mod failover;
 #[path = "../../../raft-cli/src/commands/bench/load/mod.rs"]
 mod load;
-mod machine;
+mod load_matrix;
+mod machine_stalls;
 mod processes;
 mod programs;
 mod restart;
 mod run;
 mod slow_node;
+mod snapshot_transfer;
 mod table;
-mod transfer;
 mod zookeeper;
 
 use anyhow::{Context, Result};
 use clap::Parser;
 
-use crate::run::{Part, Run};
+use crate::run::{BenchmarkPart, Run};
 use crate::table::Table;
 
 // The measurement runs in the main thread, and only the clients in others. The kernel kills the
@@ -39,7 +39,7 @@ async fn main() -> Result<()> {
     for &part in &run.only {
         let mut table = Table::default();
         let outcome = measure(&run, part, &mut table).await;
-        // After an error too, because earlier turns may have taken long.
+        // Print the table after an error too, because earlier turns may have taken long.
         println!("\n## {}\n\n{table}", part.title());
         let data = run.data_dir();
         outcome.with_context(|| format!("the files of the servers are in {}", data.display()))?;
@@ -47,28 +47,28 @@ async fn main() -> Result<()> {
     Ok(())
 }
 
-async fn measure(run: &Run, part: Part, table: &mut Table) -> Result<()> {
+async fn measure(run: &Run, part: BenchmarkPart, table: &mut Table) -> Result<()> {
     for turn in 0..run.turns {
         match part {
-            // These keep their clusters, and so they take all turns themselves.
-            Part::Clients => return clients::measure(run, table).await,
-            Part::Distance => return clients::measure_distances(run, table).await,
-            Part::Locks => return clients::locks::measure(run, table).await,
-            Part::Load | Part::Nodes | Part::Keys => {
-                cells::measure(run, part, turn, table).await?;
+            // These parts reuse their clusters, so they loop over the turns themselves.
+            BenchmarkPart::Clients => return clients::measure(run, table).await,
+            BenchmarkPart::Distance => return clients::measure_distances(run, table).await,
+            BenchmarkPart::Locks => return clients::locks::measure(run, table).await,
+            BenchmarkPart::Load | BenchmarkPart::Nodes | BenchmarkPart::Keys => {
+                load_matrix::measure(run, part, turn, table).await?;
             }
-            Part::Failover => failover::measure(run, turn, table).await?,
-            Part::Restart => restart::measure(run, turn, table).await?,
-            Part::Transfer => transfer::measure(run, table).await?,
-            Part::SlowNode => slow_node::measure(run, turn, table).await?,
-            Part::Coordination => coordination::measure(run, turn, table).await?,
-            Part::DiskWrites => disk_writes::measure(run, turn, table).await?,
-            Part::Deletion => deletion::measure(run, turn, table).await?,
+            BenchmarkPart::Failover => failover::measure(run, turn, table).await?,
+            BenchmarkPart::Restart => restart::measure(run, turn, table).await?,
+            BenchmarkPart::Transfer => snapshot_transfer::measure(run, table).await?,
+            BenchmarkPart::SlowNode => slow_node::measure(run, turn, table).await?,
+            BenchmarkPart::Coordination => coordination::measure(run, turn, table).await?,
+            BenchmarkPart::DiskWrites => disk_writes::measure(run, turn, table).await?,
+            BenchmarkPart::Deletion => deletion::measure(run, turn, table).await?,
         }
         eprintln!("{part:?}: turn {} of {} is done", turn + 1, run.turns);
     }
 
-    if part == Part::Failover {
+    if part == BenchmarkPart::Failover {
         clients::write_chart(run, "pauses.svg", clients::charts::pauses(table))?;
     }
     Ok(())

@@ -19,7 +19,7 @@ pub(crate) fn tied_command() -> Command {
     command
 }
 
-/// Keeps every processor busy, until the result is dropped.
+/// Keeps every CPU busy, until the result is dropped.
 pub(crate) fn overload_machine() -> Result<Vec<Process>> {
     let mut command = tied_command();
     command.args(["sh", "-c", "while :; do :; done"]);

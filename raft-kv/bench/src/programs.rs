@@ -1,4 +1,4 @@
-//! Finds the programs that the benchmark runs, and builds those that no option names.
+//! Finds the binaries that the benchmark runs, and builds each tool whose path is not given.
 
 use std::fs;
 use std::io::ErrorKind;
@@ -40,7 +40,7 @@ pub(crate) struct Programs {
     floor: Option<PathBuf>,
 }
 
-/// A program that is not written in Rust.
+/// A binary that is not written in Rust, and that the benchmark can build.
 #[derive(Clone, Copy)]
 pub(crate) enum Tool {
     Etcd,
@@ -128,14 +128,15 @@ fn c_build(file: &str, output: &Path) -> Command {
     command
 }
 
-/// Runs a program, and returns its standard output.
-pub(crate) fn printed(command: &mut Command) -> Result<String> {
-    let output = command.output();
-    let output = output.with_context(|| format!("cannot run {command:?}"))?;
+/// Runs a command, and returns its standard output.
+pub(crate) fn run_for_stdout(command: &mut Command) -> Result<String> {
+    let output = command
+        .output()
+        .with_context(|| format!("cannot run {command:?}"))?;
     standard_output(command, output)
 }
 
-/// Returns what a program has printed, or an error with its messages if it has failed.
+/// Returns a command's standard output, or an error with its standard error if it has failed.
 pub(crate) fn standard_output(command: &Command, output: Output) -> Result<String> {
     let errors = String::from_utf8_lossy(&output.stderr);
     ensure!(

@@ -12,7 +12,7 @@ use crate::clients::{self, Load};
 use crate::cluster::Side;
 use crate::failover::Fault;
 use crate::load::Op;
-use crate::programs::{Programs, Tool, printed};
+use crate::programs::{Programs, Tool, run_for_stdout};
 use crate::zookeeper;
 
 const CLIENTS: &str = "Options of the part \"clients\"";
@@ -27,7 +27,7 @@ pub(crate) struct Run {
     against: Against,
     /// Parts to measure, separated by commas
     #[arg(long, value_delimiter = ',', value_enum, default_value = "clients")]
-    pub(crate) only: Vec<Part>,
+    pub(crate) only: Vec<BenchmarkPart>,
     /// Number of times that each side is measured
     #[arg(long, default_value_t = 5, value_parser = value_parser!(u32).range(1..))]
     pub(crate) turns: u32,
@@ -37,7 +37,8 @@ pub(crate) struct Run {
     /// Seconds of load before each measurement
     #[arg(long, value_name = "SECONDS", default_value = "0.5", value_parser = seconds)]
     pub(crate) warm_up: Duration,
-    /// Round trip between the nodes in milliseconds; clients have none; not for "distance" and "locks"
+    /// Round trip between the nodes in milliseconds; clients have none; not for "distance" and
+    /// "locks"
     #[arg(long, value_name = "MS", default_value_t = 0)]
     pub(crate) round_trip: u32,
     /// Directory for the data of the servers, not on a tmpfs
@@ -88,7 +89,7 @@ enum Against {
 
 /// A part of the benchmark. Its help is also the title of its table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub(crate) enum Part {
+pub(crate) enum BenchmarkPart {
     /// etcd's Go client at all nodes, and raft-kv's own client next to the physical limit
     Clients,
     /// etcd's Go client, with round trips of 0, 10 and 50 ms between the nodes
@@ -117,7 +118,7 @@ pub(crate) enum Part {
     Keys,
 }
 
-impl Part {
+impl BenchmarkPart {
     pub(crate) fn title(self) -> String {
         let value = self.to_possible_value().expect("no part is hidden");
         value.get_help().expect("each part has help").to_string()
@@ -158,18 +159,18 @@ impl Run {
         sides
     }
 
-    /// Whether the nodes have a distance between them.
+    /// Whether a round-trip time between the nodes is simulated.
     pub(crate) fn has_distance(&self) -> bool {
         self.round_trip > 0
     }
 
     fn uses_go_client(&self) -> bool {
-        let uses_it = |part: &Part| matches!(part, Part::Clients | Part::Distance | Part::Locks);
-        self.only.iter().any(uses_it)
+        let needs_go_client = |part: &BenchmarkPart| matches!(part, BenchmarkPart::Clients | BenchmarkPart::Distance | BenchmarkPart::Locks);
+        self.only.iter().any(needs_go_client)
     }
 
-    /// The program that a side runs.
-    pub(crate) fn program(&self, side: Side) -> PathBuf {
+    /// The binary that a side runs.
+    pub(crate) fn binary(&self, side: Side) -> PathBuf {
         match side {
             Side::RaftKv | Side::Tls => self.programs.raft_kv.clone(),
             Side::Before => self
@@ -210,7 +211,7 @@ impl Run {
             self.time >= Duration::from_millis(1),
             "--seconds must be at least 0.001"
         );
-        let uses_etcd_api = self.uses_go_client() || self.only.contains(&Part::Failover);
+        let uses_etcd_api = self.uses_go_client() || self.only.contains(&BenchmarkPart::Failover);
         ensure!(
             self.against != Against::Tls || !uses_etcd_api,
             "the parts \"clients\", \"distance\", \"locks\" and \"failover\" do not use TLS\n\
@@ -232,7 +233,7 @@ impl Run {
         );
         empty(&self.data_dir())?;
 
-        if self.only.contains(&Part::Locks) && self.lock_sides().contains(&Side::ZooKeeper) {
+        if self.only.contains(&BenchmarkPart::Locks) && self.lock_sides().contains(&Side::ZooKeeper) {
             self.version(Side::ZooKeeper)?;
         }
         self.build_tools()?;
@@ -240,7 +241,7 @@ impl Run {
             for owners in ["ca", "node 1 2 3 4 5 6 7", "client bench"] {
                 let mut command = Command::new(&self.programs.raft_cli);
                 command.arg("certs").args(owners.split(' '));
-                printed(command.arg("--dir").arg(self.certificate("")))?;
+                run_for_stdout(command.arg("--dir").arg(self.certificate("")))?;
             }
         }
         Ok(lock)
@@ -251,7 +252,7 @@ impl Run {
         if self.uses_go_client() {
             tools.extend(clients::tools(self));
         }
-        // Last, because it takes minutes. An error should not wait for that.
+        // Build etcd last, because that takes minutes, and other errors should appear first.
         if self.against == Against::Etcd {
             tools.push(Tool::Etcd);
         }
@@ -260,16 +261,16 @@ impl Run {
             .try_for_each(|tool| self.programs.build(tool, &self.dir))
     }
 
-    /// The first line that the program of a side prints for `--version`.
+    /// The first line that the binary of a side prints for `--version`.
     pub(crate) fn version(&self, side: Side) -> Result<String> {
         if side == Side::ZooKeeper {
             return zookeeper::version(&self.programs.zookeeper);
         }
-        let text = printed(Command::new(self.program(side)).arg("--version"))?;
+        let text = run_for_stdout(Command::new(self.binary(side)).arg("--version"))?;
         Ok(text.lines().next().unwrap_or_default().to_owned())
     }
 
-    /// Says what is compared, and how.
+    /// Returns the header of the report: the version of each side, and the settings.
     pub(crate) fn describe(&self) -> Result<String> {
         let mut text = String::new();
         for side in self.sides(0) {

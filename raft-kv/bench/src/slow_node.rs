@@ -1,4 +1,4 @@
-//! Measures puts while one node has a slow disk, or too little processor time. All results are
+//! Measures puts while one node has a slow disk, or too little CPU time. All results are
 //! ratios to the same cluster while it was healthy.
 
 use std::sync::Arc;
@@ -7,7 +7,7 @@ use std::time::Duration;
 use anyhow::Result;
 use tokio::time::sleep;
 
-use crate::cells::{Shape, close, connections, errors};
+use crate::load_matrix::{Shape, close, connections, errors};
 use crate::cluster::Cluster;
 use crate::load::{Keys, Load, Op};
 use crate::processes;
@@ -23,16 +23,16 @@ const PERIODS: [Duration; 4] = [
     Duration::from_millis(5),
 ];
 /// A slow leader is measured at once for this time, and again after [`SETTLED`].
-const AT_ONCE: Duration = Duration::from_secs(1);
+const FIRST_MEASUREMENT_TIME: Duration = Duration::from_secs(1);
 const SETTLED: Duration = Duration::from_secs(5);
-const ELECTED_WITHIN: Duration = Duration::from_secs(60);
+const LEADER_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Measures one turn.
 pub(crate) async fn measure(run: &Run, turn: u32, table: &mut Table) -> Result<()> {
     for &clients in &run.clients {
         for side in run.sides(turn) {
-            let (cluster, keys) = Shape::of(run).filled(run, side).await?;
-            let mut puts = Puts {
+            let (cluster, keys) = Shape::of(run).start_filled(run, side).await?;
+            let mut puts = SlowNodeBenchmark {
                 cluster,
                 keys,
                 clients,
@@ -40,7 +40,7 @@ pub(crate) async fn measure(run: &Run, turn: u32, table: &mut Table) -> Result<(
                 cases: Vec::new(),
             };
 
-            puts.with_stops(run).await?;
+            puts.with_throttled_nodes(run).await?;
             let starved = puts.with_starved_leader(run).await?;
             // This restarts the node, which gives it its priority back.
             puts.with_slow_disks(run, starved).await?;
@@ -53,17 +53,17 @@ pub(crate) async fn measure(run: &Run, turn: u32, table: &mut Table) -> Result<(
     Ok(())
 }
 
-struct Puts<'a> {
+struct SlowNodeBenchmark<'a> {
     cluster: Cluster<'a>,
     keys: Arc<Keys>,
     clients: u32,
-    /// What the next cases are compared with.
+    /// The sample of the healthy cluster, which the next cases are compared with.
     healthy: Sample,
     cases: Vec<(String, Sample)>,
 }
 
-impl Puts<'_> {
-    async fn with_stops(&mut self, run: &Run) -> Result<()> {
+impl SlowNodeBenchmark<'_> {
+    async fn with_throttled_nodes(&mut self, run: &Run) -> Result<()> {
         self.healthy = self.measure(run.warm_up, run.time).await?;
 
         let follower = (self.leader().await? + 1) % self.cluster.len();
@@ -86,7 +86,7 @@ impl Puts<'_> {
         Ok(())
     }
 
-    /// Returns the node that was starved.
+    /// Measures puts while the leader is starved of CPU time. Returns the starved node.
     async fn with_starved_leader(&mut self, run: &Run) -> Result<usize> {
         // The other processes also cost a cluster whose leader is not starved.
         let _overload = processes::overload_machine()?;
@@ -114,18 +114,18 @@ impl Puts<'_> {
 
             self.cluster.move_leader(slow).await?;
             let case = format!("leader: sync +{delay:?}, first second");
-            self.compare(&case, Duration::ZERO, AT_ONCE).await?;
+            self.compare(&case, Duration::ZERO, FIRST_MEASUREMENT_TIME).await?;
             let case = format!("leader: sync +{delay:?}, after 5 s");
-            self.compare(&case, SETTLED - AT_ONCE, run.time).await?;
+            self.compare(&case, SETTLED - FIRST_MEASUREMENT_TIME, run.time).await?;
         }
         Ok(())
     }
 
     async fn leader(&mut self) -> Result<usize> {
-        self.cluster.leader_within(ELECTED_WITHIN).await
+        self.cluster.wait_for_leader(LEADER_TIMEOUT).await
     }
 
-    /// Measures a case, and notes its ratios to the healthy cluster.
+    /// Measures a case, and records its ratios to the healthy cluster.
     async fn compare(&mut self, case: &str, warm_up: Duration, time: Duration) -> Result<()> {
         let mut sample = self.measure(warm_up, time).await?;
 

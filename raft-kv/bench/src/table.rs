@@ -29,7 +29,7 @@ pub(crate) fn quantiles(latencies: &Histogram<u64>) -> Sample {
     quantiles.map(column).into()
 }
 
-/// Cases and columns are in the order of their first sample.
+/// A table of results. Cases and columns are in the order of their first sample.
 #[derive(Default)]
 pub(crate) struct Table {
     columns: Vec<&'static str>,
@@ -46,15 +46,15 @@ impl Table {
     pub(crate) fn add(&mut self, name: &str, side: Side, sample: Sample) {
         let mut progress = format!("  {name}, {side}");
         for &(column, value) in &sample {
-            progress += &format!("; {column}: {}", short(value));
+            progress += &format!("; {column}: {}", format_number(value));
             if !self.columns.contains(&column) {
                 self.columns.push(column);
             }
         }
         eprintln!("{progress}");
 
-        let known = self.cases.iter().position(|case| case.name == name);
-        let position = known.unwrap_or_else(|| {
+        let existing = self.cases.iter().position(|case| case.name == name);
+        let position = existing.unwrap_or_else(|| {
             self.cases.push(Case {
                 name: name.to_owned(),
                 samples: BTreeMap::new(),
@@ -94,8 +94,10 @@ impl Case {
     /// The values of a column in all turns.
     fn values(&self, side: Side, column: &str) -> Vec<f64> {
         let cells = self.samples.get(&side).into_iter().flatten().flatten();
-        let cells = cells.filter(|(name, _)| *name == column);
-        cells.map(|(_, value)| *value).collect()
+        cells
+            .filter(|(name, _)| *name == column)
+            .map(|(_, value)| *value)
+            .collect()
     }
 
     /// The ratios of a column in all turns.
@@ -139,7 +141,7 @@ impl Display for Table {
 }
 
 fn cell(values: Vec<f64>) -> String {
-    match quartiles(values).map(|values| values.map(short)) {
+    match quartiles(values).map(|values| values.map(format_number)) {
         None => String::new(),
         Some([lower, median, upper]) if lower == upper => median,
         Some([lower, median, upper]) => format!("{median} ({lower}–{upper})"),
@@ -160,7 +162,7 @@ fn quartiles(mut values: Vec<f64>) -> Option<[f64; 3]> {
 }
 
 /// Formats a number with about three digits, or with all digits before the point.
-fn short(value: f64) -> String {
+fn format_number(value: f64) -> String {
     match value {
         0.0 | 100.0.. => format!("{value:.0}"),
         10.0.. => format!("{value:.1}"),

@@ -1,4 +1,4 @@
-//! Starts and asks the nodes of ZooKeeper.
+//! Configures ZooKeeper nodes, and queries their version and role.
 
 use std::fs;
 use std::path::Path;
@@ -8,7 +8,7 @@ use anyhow::{Context, Result, ensure};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
-use crate::programs::printed;
+use crate::programs::run_for_stdout;
 
 /// The version of a jar, such as "ZooKeeper 3.8.0". Fails if it cannot run.
 pub(crate) fn version(jar: &Path) -> Result<String> {
@@ -21,7 +21,7 @@ pub(crate) fn version(jar: &Path) -> Result<String> {
     let mut java = Command::new("java");
     java.arg("-cp").arg(jar);
     // Such as "Apache ZooKeeper, version 3.8.0-11 2024-01-01 00:00 UTC".
-    let text = printed(java.arg("org.apache.zookeeper.version.VersionInfoMain"))?;
+    let text = run_for_stdout(java.arg("org.apache.zookeeper.version.VersionInfoMain"))?;
     let (_, rest) = text.split_once("version ").context("it has no version")?;
     let version = rest.split([' ', '-']).next().unwrap_or_default();
     Ok(format!("ZooKeeper {version}"))
@@ -65,7 +65,7 @@ pub(crate) fn prepare_node(
 }
 
 /// Whether the node at this endpoint is the leader.
-pub(crate) async fn leads(endpoint: &str) -> Result<bool> {
+pub(crate) async fn is_leader(endpoint: &str) -> Result<bool> {
     let mut connection = TcpStream::connect(endpoint).await?;
     connection.write_all(b"srvr").await?;
 

@@ -3,10 +3,10 @@
 //! The machine that gets the job's lock checks whether the job has already run for this time. If
 //! not, it runs the job and then marks it as done, but only while it still holds the lock. If it
 //! dies before that, another machine runs the job after the lock is free. So the job runs at least
-//! once, and is marked as done once. Send the token with every request to another system, which can
-//! then refuse requests of a former holder.
+//! once, and is marked as done once. Send the fencing token with every request to another system,
+//! which can then reject the requests of a former holder.
 //!
-//! Start a cluster (`cargo xtask cluster`), then start this program several times:
+//! Start a cluster (`cargo xtask cluster`), then start this example several times:
 //! `cargo run -p raft-kv-client --example cron_once -- [ENDPOINTS]`
 
 use std::error::Error;
@@ -14,8 +14,8 @@ use std::time::{Duration, SystemTime};
 
 use raft_kv_client::{Client, LockError, Options, WriteError};
 
-/// Runs a job for a time, unless it has already run or is running elsewhere. Returns whether it ran
-/// here. `work` receives the token of the lock.
+/// Runs a job for one scheduled `time`, unless it has already run or is running elsewhere. Returns
+/// whether it ran here. `work` receives the fencing token of the lock.
 pub(crate) async fn run_once(
     client: &Client,
     job: &str,
@@ -55,8 +55,8 @@ pub(crate) async fn run_once(
 
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn Error + Send + Sync>> {
-    let endpoints = std::env::args().nth(1);
-    let endpoints = endpoints
+    let argument = std::env::args().nth(1);
+    let endpoints = argument
         .as_deref()
         .unwrap_or("127.0.0.1:7101,127.0.0.1:7102");
     let client = Client::connect(endpoints.split(','), Options::default())?;
@@ -66,9 +66,9 @@ async fn main() -> Result<(), Box<dyn Error + Send + Sync>> {
     let ran = run_once(&client, "report", minute, async |token| {
         println!("the report of minute {minute} is written, with token {token}");
         tokio::time::sleep(Duration::from_secs(3)).await;
-    });
-    let ran = ran.await;
-    // After an error, the lock was dropped. This waits until it is released.
+    })
+    .await;
+    // After an error, the lock was dropped. Closing the client waits for its release.
     client.close().await;
 
     if ran? {

@@ -1,6 +1,6 @@
-//! Keeps a program's configuration up to date with the cluster.
+//! Keeps an application's configuration up to date with the cluster.
 //!
-//! Start a cluster (`cargo xtask cluster`) and this program, then run `raft-cli put
+//! Start a cluster (`cargo xtask cluster`) and this example, then run `raft-cli put
 //! example/config/colour red`:
 //! `cargo run -p raft-kv-client --example reloading_config -- [ENDPOINTS]`
 
@@ -27,7 +27,7 @@ pub(crate) async fn follow(
     'read_again: loop {
         let listed = match client.range(keys.clone()).await {
             Ok(listed) => listed,
-            // Keep the current settings until the cluster answers again.
+            // Keep the current settings until the cluster responds again.
             Err(ReadError::Unavailable(why)) => {
                 println!("the settings cannot be read: {why}");
                 tokio::time::sleep(Duration::from_secs(1)).await;
@@ -37,8 +37,10 @@ pub(crate) async fn follow(
         };
         let all = listed.kvs.into_iter().map(|kv| (kv.key, kv.value));
         settings.send_replace(all.collect());
-        let watching = client.watch(keys.clone());
-        let mut watching = watching.from(listed.header.revision + 1).await?;
+        let mut watching = client
+            .watch(keys.clone())
+            .from(listed.header.revision + 1)
+            .await?;
         let mut events = Vec::new();
         loop {
             let update = tokio::select! {
@@ -77,8 +79,8 @@ fn apply(settings: &mut Settings, events: impl Iterator<Item = Event>) {
 
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn Error + Send + Sync>> {
-    let endpoints = std::env::args().nth(1);
-    let endpoints = endpoints
+    let argument = std::env::args().nth(1);
+    let endpoints = argument
         .as_deref()
         .unwrap_or("127.0.0.1:7101,127.0.0.1:7102");
     let client = Client::connect(endpoints.split(','), Options::default())?;

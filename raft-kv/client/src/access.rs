@@ -1,3 +1,3 @@
-//! The tokens with which users prove who they are, and the names that have a fixed meaning.
+//! Authentication tokens, and the names of the built-in users and of the root role.
 
 pub use raft_kv_api::access::{ADMIN, BACKUP, MONITOR, ROOT, Token, TokenHash};

@@ -32,9 +32,8 @@ impl Client {
     /// that.
     ///
     /// # Errors
-    /// See [`WriteError`]. If somebody else has changed the document since
-    /// `expected_version`, the error is
-    /// [`Refusal::AccessChanged`](crate::api::Refusal::AccessChanged).
+    /// See [`WriteError`]. If another client has changed the document since `expected_version`,
+    /// the error is [`Rejection::AccessChanged`](crate::api::Rejection::AccessChanged).
     pub async fn set_access(
         &self,
         expected_version: u64,

@@ -14,7 +14,7 @@ pub use raft_kv_api::{
 // Leases, locks and watches.
 pub use raft_kv_api::{Event, LeaseId, LeaseInfo, TTL_MS_MAX, TTL_MS_MIN, Token};
 
-// Users and their rights.
+// Users and their permissions.
 pub use raft_kv_api::{
     Access, AccessReply, AccessToken, KeyGrant, Rights, Role, User, WouldRefuse,
 };

@@ -1,4 +1,4 @@
-//! The client itself. The other modules add its requests.
+//! `Client`: how it connects, sets deadlines and closes. The other modules add its requests.
 
 use std::fmt;
 use std::time::Duration;
@@ -91,13 +91,13 @@ impl Client {
         self.inner.endpoints()
     }
 
-    /// Why retrying is pointless: [`Cause::Refusing`] or [`Cause::OtherCluster`]. Returns `None` if
-    /// waiting for the cluster may still help.
+    /// The failure that makes retrying pointless: [`Cause::Refusing`] or [`Cause::OtherCluster`].
+    /// Returns `None` if waiting for the cluster may still help.
     pub fn reason_to_stop(&self) -> Option<Cause> {
         self.inner.reason_to_stop()
     }
 
-    /// Waits until there is a [`reason_to_stop`](Client::reason_to_stop).
+    /// Waits until there is a [permanent failure](Client::reason_to_stop).
     pub async fn stopped(&self) {
         self.inner.stopped().await;
     }
@@ -115,7 +115,7 @@ impl Client {
     /// until its lease expires. Locks and leases that have not been dropped are not affected.
     pub async fn close(&self) {
         let deadline = self.deadline();
-        // After a timeout, the leases expire.
+        // If the releases time out, their leases expire instead.
         let _ = timeout_at(deadline, self.releases.ended()).await;
         self.inner.until(deadline).close().await;
     }
@@ -129,7 +129,8 @@ impl Client {
         self.inner.deadline()
     }
 
-    /// Returns a client for tasks that continue after the deadline of this one.
+    /// Returns a client without this client's deadline, for tasks that continue after it. Each
+    /// request still has a timeout.
     pub(crate) fn lasting(&self) -> Client {
         Client {
             inner: self.inner.lasting(),

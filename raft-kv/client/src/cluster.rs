@@ -1,5 +1,5 @@
-//! Requests of operators: the status, the membership, checks and backups. They work with the nodes
-//! of any state machine.
+//! Administrative requests: status, membership, scrubs, divergence checks and backups. They work
+//! with the nodes of any state machine.
 
 use std::future::poll_fn;
 use std::task::{Context, Poll, ready};
@@ -22,20 +22,20 @@ pub type ClusterInfo = raft_node_client::ClusterInfo<u64>;
 pub type MemberChange = raft_node_client::MemberChange<u64>;
 /// The membership after a [`MemberChange`].
 pub type Members = raft_node_client::Members<u64>;
-/// The hashes of the members' states after the same log entry.
+/// The result of a divergence check: the hashes of the members' states after the same log entry.
 pub type Comparison = raft_node_client::Comparison<u64>;
 /// Why an operator's request failed.
 pub type AdminError = raft_node_client::AdminError<KvError>;
 /// Why a backup failed. Nothing in the cluster has changed.
 pub type BackupFailure = raft_node_client::BackupFailure<KvError>;
-/// Why the states were not compared.
+/// Why a divergence check failed.
 pub type ComparisonError = raft_node_client::ComparisonError<KvError>;
 
 impl Client {
     /// Asks the node at `address` for its status, once.
     ///
     /// # Errors
-    /// The state of the endpoint, if it did not answer.
+    /// The state of the endpoint, if it did not respond.
     pub async fn status(&self, address: &str) -> Result<NodeInfo, EndpointState> {
         Ok(node_info(&self.inner.status(address).await?))
     }
@@ -76,7 +76,6 @@ impl Client {
     ///
     /// # Errors
     /// The state of the endpoint, if it rejected the request or did not respond.
-    #[doc(alias = "scrub")]
     pub async fn check_files(
         &self,
         address: &str,
@@ -127,7 +126,7 @@ pub struct BackupStream {
     chunks: Steps<Download, Result<Option<Bytes>, BackupFailure>>,
     address: String,
     received: u64,
-    /// Whether it has ended as a `Stream`.
+    /// Whether the `Stream` implementation has yielded an error, which ends the stream.
     has_yielded_error: bool,
 }
 
@@ -163,8 +162,8 @@ impl BackupStream {
         self.received
     }
 
-    /// Returns the next bytes, or none at the end. If the connection is lost, it connects again,
-    /// within the client's timeout.
+    /// Returns the next chunk of the backup, or `None` at the end. If the connection is lost, the
+    /// client reconnects within its timeout.
     ///
     /// # Errors
     /// If the backup cannot continue. Start another one.

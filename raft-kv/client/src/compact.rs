@@ -1,4 +1,4 @@
-//! Discards old revisions.
+//! `Client::compact`, which discards old revisions.
 
 use raft_kv_api::{CommandReply, Compact, CompactReply, Operation, Revision};
 

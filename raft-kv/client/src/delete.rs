@@ -1,4 +1,4 @@
-//! Deletes keys.
+//! `Client::delete` and `Client::delete_all`, which delete keys.
 
 use raft_kv_api::{
     self as api, CommandReply, Condition, DELETED_MAX, Header, KeyRange, KeyValue, Operation,
@@ -11,8 +11,8 @@ use super::lock::Lock;
 use super::read::ReadError;
 use super::write::{WriteError, WriteRefusal, into_future, unexpected_reply, write};
 
-/// The most keys in a part of [`Client::delete_all`], except for the last one. It is far below the
-/// limit, because others may add keys meanwhile.
+/// The maximum number of keys in a batch of [`Client::delete_all`], except for the last batch. It
+/// is far below [`DELETED_MAX`], because other clients may add keys meanwhile.
 const PART_KEYS: u64 = DELETED_MAX as u64 / 2;
 
 /// The result of a deletion.
@@ -40,7 +40,7 @@ pub struct Delete {
 
 impl Delete {
     /// Also returns the previous key-values. If they do not fit into one reply (1 MiB), nothing is
-    /// deleted, and the error is [`Refusal::ReplyTooLarge`].
+    /// deleted, and the error is [`Rejection::ReplyTooLarge`].
     pub fn previous(mut self) -> Delete {
         self.delete.want_previous = true;
         self
@@ -62,7 +62,7 @@ impl Delete {
         self
     }
 
-    /// Sends the request.
+    /// Sends the deletion, and waits for its result.
     ///
     /// # Errors
     /// See [`WriteError`]. Dropping the future does not revert the deletion.
@@ -96,8 +96,8 @@ impl Client {
         }
     }
 
-    /// Deletes any number of keys. If they are more than one command can delete, this reads their
-    /// names and deletes them in parts, each at a revision of its own.
+    /// Deletes any number of keys. If there are more than one command can delete, this method lists
+    /// the keys and deletes them in batches, each at its own revision.
     ///
     /// # Errors
     /// See [`WriteError`]. After [`WriteError::Unknown`], some of the keys may be deleted.
@@ -126,24 +126,25 @@ impl Client {
 
     /// Deletes the first keys of a large range, and returns their number.
     async fn delete_first_part(&self, keys: &KeyRange) -> Result<u64, WriteError> {
-        let found = self.range(keys.clone()).keys_only().limit(PART_KEYS);
-        let (found, _) = found.first_page().await.map_err(|error| match error {
+        let range = self.range(keys.clone()).keys_only().limit(PART_KEYS);
+        let (page, _) = range.first_page().await.map_err(|error| match error {
             ReadError::Refused(error) => WriteError::Refused(WriteRefusal::Request(error)),
             ReadError::Revision(error) => WriteError::Refused(WriteRefusal::Request(error.into())),
             ReadError::Unavailable(failure) => WriteError::NotApplied(failure),
         })?;
 
-        // Others may have deleted the keys meanwhile.
-        let [first, .., last] = &found.kvs[..] else {
+        // Other clients may have deleted the keys meanwhile.
+        let [first, .., last] = &page.kvs[..] else {
             return Ok(0);
         };
-        // The last key is left for the next part.
+        // The end of a range is exclusive, so the last key is left for the next batch.
         let part = KeyRange::between(&first.key, &last.key);
         Ok(self.delete(part).await?.count)
     }
 }
 
-/// The error of a deletion whose first parts are applied. It must not say that nothing was.
+/// Converts the error of a later batch to [`WriteError::Unknown`]. Earlier batches were applied, so
+/// the error must not say that nothing has changed.
 fn interrupted(error: WriteError) -> WriteError {
     let refused = |error| WriteError::Unknown(Cause::Refused(error).into());
     match error {

@@ -18,7 +18,7 @@ use crate::api::{Event, KeyValue};
 #[must_use = "an observer does nothing until it is polled"]
 pub struct Observer {
     leaders: Steps<Election, Result<Option<KeyValue>, WatchError>>,
-    /// Whether it has ended as a `Stream`.
+    /// Whether the `Stream` implementation has yielded an error, which ends the stream.
     has_yielded_error: bool,
 }
 
@@ -44,7 +44,7 @@ impl Observer {
 
 stream_until_error!(Observer::poll_leader -> Option<KeyValue>, WatchError);
 
-/// What an observer knows about an election.
+/// An observer's local copy of the queue of an election, which a watch keeps up to date.
 struct Election {
     client: Client,
     name: Bytes,
@@ -52,7 +52,7 @@ struct Election {
     watch: Option<Watch>,
     /// The keys of the leader and of all candidates.
     queue: BTreeMap<Bytes, KeyValue>,
-    /// What [`next`](Observer::next) returned last.
+    /// The leader that [`next`](Observer::next) returned last. `None` before the first call.
     last: Option<Option<KeyValue>>,
 }
 
@@ -70,7 +70,7 @@ impl Election {
                         }
                     }
                     Err(error) => {
-                        // The next call then reads the queue again.
+                        // Drop the watch, so that the next call reads the queue again.
                         self.watch = None;
                         return Err(error);
                     }
@@ -90,8 +90,12 @@ impl Election {
     fn note(&mut self, events: Vec<Event>) {
         for event in events {
             match event {
-                Event::Put { kv, .. } => drop(self.queue.insert(kv.key.clone(), kv)),
-                Event::Deleted { previous } => drop(self.queue.remove(&previous.key)),
+                Event::Put { kv, .. } => {
+                    self.queue.insert(kv.key.clone(), kv);
+                }
+                Event::Deleted { previous } => {
+                    self.queue.remove(&previous.key);
+                }
             }
         }
     }

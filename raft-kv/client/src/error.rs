@@ -1,4 +1,4 @@
-//! Why a request has no reply, and one error type for functions that use several methods.
+//! The causes of failed requests, and `Error`, which wraps every error of the client.
 
 use super::{
     AdminError, BackupFailure, ComparisonError, ConnectError, LeaseError, LockError, ReadError,
@@ -15,7 +15,7 @@ raft_node_protocol::debug_like_display!(
 /// For writes, the enclosing error says whether the request may have been applied:
 /// [`WriteError::NotApplied`] or [`WriteError::Unknown`].
 pub type Failure = raft_node_client::Failure<KvError>;
-/// Why a request has no reply.
+/// The reason why a request failed without a reply, such as its deadline or a rejection.
 pub type Cause = raft_node_client::Cause<KvError>;
 /// The state of an endpoint, as this client knows it.
 pub type EndpointReport = raft_node_client::EndpointReport<KvError>;
@@ -62,7 +62,7 @@ pub enum Error {
     /// A backup failed.
     #[error(transparent)]
     Backup(#[from] BackupFailure),
-    /// The states of the members were not compared.
+    /// A divergence check failed.
     #[error(transparent)]
     Comparison(#[from] ComparisonError),
 }

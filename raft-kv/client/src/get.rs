@@ -1,4 +1,4 @@
-//! Reads a key.
+//! `Client::get`, which reads one key.
 
 use bytes::Bytes;
 
@@ -42,7 +42,7 @@ impl Get {
         self
     }
 
-    /// Sends the request.
+    /// Sends the read, and waits for its result.
     ///
     /// # Errors
     /// See [`ReadError`].

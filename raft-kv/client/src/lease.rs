@@ -26,10 +26,11 @@ use super::{Cause, Failure};
 use crate::releases::Release;
 use crate::system::boottime;
 
-/// The clocks of the client and the leader may differ by one part in this number.
+/// The safety margin for clock drift: the clocks of the client and the leader may differ by one
+/// part in this number.
 const MARGIN: u32 = 50;
-/// Timers do not count the time while the machine is suspended. So a task that waits for the end of
-/// a lease checks the clock this often.
+/// How often a task that waits for a lease to expire checks the clock. Timers do not count the time
+/// while the machine is suspended.
 pub(super) const LOOK_EVERY: Duration = Duration::from_secs(1);
 /// How long the client tries to revoke a lease that has no holder. After that, the lease expires.
 const REVOKE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -41,10 +42,10 @@ pub enum LeaseError {
     /// The lease does not exist, or is about to expire. Do not rely on it any more.
     #[error("the lease no longer exists")]
     Ended,
-    /// The request is not valid. A retry does not help.
+    /// The request was rejected as invalid or not allowed. A retry does not help.
     #[error("{0}")]
     Refused(RequestError),
-    /// No node answered in time.
+    /// No node responded in time.
     #[error("{0}")]
     Unavailable(Failure),
 }
@@ -81,8 +82,8 @@ pub struct Lease {
     ttl: Duration,
     client: Client,
     clock: Arc<LeaseClock>,
-    /// Tells the task that renews the lease to revoke it. Dropping the sender only stops the
-    /// renewals. None if this is only a [share](Lease::share) of the lease.
+    /// Tells the renewal task to revoke the lease. Dropping the sender only stops the renewals.
+    /// `None` in a [non-owning handle](Lease::non_owning_handle).
     revoke: Option<oneshot::Sender<Release>>,
 }
 
@@ -96,8 +97,8 @@ impl Drop for Lease {
 }
 
 impl Lease {
-    /// The id of the lease. It is only of use while this `Lease` is not dropped. To keep the lease
-    /// without it, call [`into_id`](Lease::into_id).
+    /// The id of the lease. The id is valid only until this `Lease` is dropped. To keep the lease
+    /// without the `Lease`, call [`into_id`](Lease::into_id).
     #[must_use]
     pub fn id(&self) -> LeaseId {
         self.id
@@ -144,13 +145,14 @@ impl Lease {
     ///
     /// # Errors
     /// See [`WriteError`]. The client stops renewing the lease even after an error. If the lease no
-    /// longer exists, the error is [`Refusal::NoSuchLease`].
+    /// longer exists, the error is [`Rejection::NoSuchLease`].
     pub async fn revoke(mut self) -> Result<Revoked, WriteError> {
         self.stop_renewing();
-        // First, so that the locks that share the lease are lost before others can get them.
+        // Mark the lease as lost first, so that its locks are lost here before other clients can
+        // get them.
         self.clock.end();
 
-        // In a task, so that a caller who stops waiting does not leave the lease until it expires.
+        // Revoke in a task, so that the lease is revoked even if the caller stops waiting.
         let release = self.client.releases.begin();
         let revoked = tokio::spawn(async move {
             let _release = release;
@@ -173,7 +175,8 @@ impl Lease {
         self.revoke = None;
     }
 
-    /// Another handle to the lease, which does not keep it alive.
+    /// Returns a handle that observes the lease, but neither keeps it alive nor revokes it when
+    /// dropped.
     pub(super) fn share(&self) -> Lease {
         Lease {
             id: self.id,
@@ -188,12 +191,12 @@ impl Lease {
     pub(super) async fn end_and_revoke(&self) {
         let _release = self.client.releases.begin();
         self.clock.end();
-        // If this fails, the lease expires, because it is no longer renewed.
+        // If the revocation fails, the lease expires, because it is no longer renewed.
         let _ = self.client.revoke(self.id).await;
     }
 
-    /// Revokes the lease within this time, or lets it expire. Returns the failure if no node
-    /// answered.
+    /// Tries to revoke the lease for at most `within`, and otherwise lets it expire. Returns the
+    /// failure if no node responded.
     pub(super) async fn give_up(mut self, within: Duration) -> Option<Failure> {
         let _release = self.client.releases.begin();
         self.stop_renewing();
@@ -207,7 +210,7 @@ impl Lease {
     }
 }
 
-/// The remaining time of a lease.
+/// Tracks the remaining time of a lease on the local clock, and wakes tasks when it changes.
 #[derive(Debug)]
 struct LeaseClock(watch::Sender<LeaseState>);
 
@@ -230,16 +233,18 @@ impl LeaseState {
 
 impl LeaseClock {
     fn new(until: Duration) -> LeaseClock {
-        let ended = false;
-        LeaseClock(watch::Sender::new(LeaseState { until, ended }))
+        LeaseClock(watch::Sender::new(LeaseState {
+            until,
+            ended: false,
+        }))
     }
 
     fn remaining(&self) -> Duration {
         self.0.borrow().remaining()
     }
 
-    /// Records a renewal. Returns false if the lease was lost before, because a caller may have
-    /// seen that.
+    /// Records a renewal. Returns false if the lease was already lost: it stays lost, because a
+    /// caller may have observed the loss.
     fn extend(&self, until: Duration) -> bool {
         let mut lives = false;
         self.0.send_modify(|state| {
@@ -283,7 +288,8 @@ impl LeaseClock {
     }
 }
 
-/// The part of a time to live that a client may rely on.
+/// Subtracts the margin for clock drift from a time to live. A client may rely on the lease for the
+/// remaining time.
 pub fn less_margin(ttl: Duration) -> Duration {
     ttl - ttl / MARGIN
 }
@@ -300,8 +306,9 @@ async fn renew_until_dropped(
     let third = ttl / 3;
     let _release = loop {
         let pause = (requested_at + third).saturating_sub(boottime());
-        let kept = async {
-            // The next renewal may be days away, and the lease ends with its cluster.
+        let renewal = async {
+            // Wake up early if the client stops, because the next renewal may be days away, and the
+            // lease ends with its cluster.
             let _ = timeout(pause, client.stopped()).await;
             requested_at = boottime();
             // A slow reply still counts, until the end of the lease. The client repeats the request
@@ -309,21 +316,21 @@ async fn renew_until_dropped(
             client.timeout(clock.remaining()).keep_alive(id).await
         };
 
-        let kept = tokio::select! {
+        let renewed = tokio::select! {
             release = &mut revoke => match release {
                 Ok(release) => break release,
-                // The holder revokes the lease by itself, or leaves it as it is.
+                // The holder revokes the lease itself, or has only stopped the renewals.
                 Err(_) => return,
             },
-            kept = kept => kept,
+            renewed = renewal => renewed,
         };
 
-        let is_lost = match kept {
+        let is_lost = match renewed {
             // If the lease counted as lost before this reply, it stays lost, because the caller
             // may have acted on that.
             Ok(ttl) => !clock.extend(requested_at + less_margin(ttl)),
             Err(LeaseError::Ended) => return clock.end(),
-            // The lease has ended with its cluster.
+            // Another cluster has replaced the cluster that granted the lease.
             Err(LeaseError::Unavailable(failure)) if failure.cause == Cause::OtherCluster => true,
             // As long as the lease lives, the next renewal may succeed.
             Err(LeaseError::Refused(_) | LeaseError::Unavailable(_)) => clock.remaining().is_zero(),
@@ -333,8 +340,8 @@ async fn renew_until_dropped(
         }
     };
 
-    // The holder has dropped or lost the lease. Revoke it, so that other clients need not wait
-    // until it expires. Before that, the locks that share it are lost.
+    // The holder has dropped or lost the lease. Mark the lease and its locks as lost. Then revoke
+    // it, so that other clients need not wait until it expires.
     clock.end();
     let _ = client.timeout(ttl.min(REVOKE_TIMEOUT)).revoke(id).await;
 }
@@ -350,13 +357,15 @@ impl Client {
         self.grant_by(ttl, self).await
     }
 
-    /// Like [`grant`](Self::grant), with the deadline of another client.
+    /// Like [`grant`](Self::grant), but sends the request with `request_client`, whose deadline
+    /// applies.
     pub(super) async fn grant_by(
         &self,
         ttl: Duration,
         request_client: &Client,
     ) -> Result<Lease, WriteError> {
-        // Read before the request, because the lease begins at an unknown time after it.
+        // Read the clock before the request, because the lease begins at an unknown time after
+        // that.
         let mut requested_at = boottime();
         // Rounded up, because the lease must live at least as long as requested.
         let ttl_ms = u64::try_from(ttl.as_nanos().div_ceil(1_000_000)).unwrap_or(u64::MAX);
@@ -427,7 +436,7 @@ impl Client {
     ///
     /// # Errors
     /// See [`WriteError`]. If the lease does not exist, the error is
-    /// [`Refusal::NoSuchLease`].
+    /// [`Rejection::NoSuchLease`].
     pub async fn revoke(&self, lease: LeaseId) -> Result<Revoked, WriteError> {
         match write(self, Operation::Revoke(Revoke { lease })).await? {
             (_, CommandReply::Revoked(RevokeReply { count, revision })) => {
@@ -444,7 +453,7 @@ impl Client {
     /// See [`ReadError`].
     #[doc(alias = "time_to_live")]
     pub async fn lease_info(&self, lease: LeaseId) -> Result<Option<LeaseInfo>, ReadError> {
-        // One deadline for all parts together.
+        // All pages share one deadline.
         let client = self.until(self.deadline());
         let mut keys: Vec<Bytes> = Vec::new();
 
@@ -494,7 +503,7 @@ pub async fn all_leases(client: &Client) -> Result<(Header, Vec<(LeaseId, Durati
             return Err(ReadError::Unavailable(Cause::Protocol.into()));
         };
 
-        // As in `lease_info`.
+        // Without a new lease, the next request would be the same again.
         let more = more && !leases.is_empty();
         let ttl = |(lease, ttl_ms)| (lease, Duration::from_millis(ttl_ms));
         all.extend(leases.into_iter().map(ttl));

@@ -7,16 +7,18 @@
 //! 2. The key with the lowest create revision holds the lock.
 //! 3. A client near the front knows all keys before its own, and watches the queue. It holds the
 //!    lock when it sees the last of these keys deleted, so a handoff needs no further request.
-//! 4. A client further back watches the oldest key that it knows, and then reads its position again.
+//! 4. A client further back watches the oldest key that it knows, and then reads its position
+//!    again.
 //!
 //! So a release wakes at most four clients, however many wait. This module only builds requests and
-//! decides what the answers mean. [`Client::lock`](crate::Client::lock), the lock and election
-//! services of the etcd API, and the simulator all use it.
+//! interprets their replies. [`Client::lock`](crate::Client::lock), the lock and election services
+//! of the etcd API, and the simulator all use it.
 //!
 //! # Semaphores
 //!
-//! A semaphore with the limit N has the keys `NAME/limit=N/LEASE`. All other keys under `NAME/` have
-//! the limit 1. A key holds if fewer than N older keys exist, and all of them have its limit.
+//! A semaphore with the limit N has the keys `NAME/limit=N/LEASE`. All other keys under `NAME/`
+//! have the limit 1. A key holds the lock if fewer than N older keys exist, and all of them have
+//! its limit.
 //!
 //! The transaction that puts a key requires that no key has another limit. Only younger keys can
 //! appear later, so a client in the queue only has to count the older ones. The clients of etcd do
@@ -37,13 +39,13 @@ use raft_kv_api::{
 /// The highest limit of a semaphore. The keys of all holders fit into one reply, however long the
 /// name is.
 pub const LIMIT_MAX: usize = 200;
-/// The number of waiting clients that know all keys before their own. While a client reads its
-/// position again, the clients before it can take their turns.
+/// The number of waiters at the front of the queue that know all keys before their own. While a
+/// client reads its position again, the clients before it can acquire the lock.
 const FRONT_WAITERS: usize = 3;
 /// The highest limit at which a client at the back watches single keys. Above it, one watch of the
 /// whole queue costs less.
 const WATCHED_KEYS_MAX: usize = 8;
-/// What stands between the name of a semaphore and its limit.
+/// The separator between the name of a semaphore and its limit in a key.
 const LIMIT_MARK: &[u8] = b"/limit=";
 
 /// The key of a client with this lease: `NAME/LEASE`, with the lease in hexadecimal digits. With a
@@ -59,7 +61,7 @@ pub fn numbered_key(name: &[u8], limit: usize, lease: LeaseId, number: u64) -> B
     [&prefix(name, limit), suffix.as_bytes()].concat().into()
 }
 
-/// What the keys with this limit start with.
+/// The prefix of the keys in the queue of `name` that have this semaphore limit.
 fn prefix(name: &[u8], limit: usize) -> Vec<u8> {
     match limit {
         1 => [name, b"/"].concat(),
@@ -67,7 +69,7 @@ fn prefix(name: &[u8], limit: usize) -> Vec<u8> {
     }
 }
 
-/// The limit of a key in the queue of `name`.
+/// The semaphore limit that is encoded in a key of the queue of `name`. It is 1 for a plain lock.
 pub fn limit(name: &[u8], key: &[u8]) -> usize {
     marked_limit(name, key).unwrap_or(1)
 }
@@ -81,7 +83,8 @@ fn marked_limit(name: &[u8], key: &[u8]) -> Option<usize> {
     is_valid.then_some(limit)
 }
 
-/// How many of the first keys of a queue hold it. `queue` is in the order of the create revisions.
+/// The number of keys at the front of a queue that hold the lock. `queue` must be sorted by create
+/// revision.
 pub fn holder_count(name: &[u8], queue: &[KeyValue]) -> usize {
     let Some(oldest) = queue.first() else {
         return 0;
@@ -95,7 +98,7 @@ pub fn holder_count(name: &[u8], queue: &[KeyValue]) -> usize {
         .count()
 }
 
-/// The ranges of the keys whose limit is not this one.
+/// The key ranges in the queue of `name` whose semaphore limit differs from `limit`.
 fn keys_with_other_limits(name: &[u8], limit: usize) -> Vec<KeyRange> {
     if limit == 1 {
         return vec![KeyRange::Prefix([name, LIMIT_MARK].concat().into())];
@@ -139,12 +142,12 @@ pub fn name(kv: &KeyValue) -> Option<&[u8]> {
     }
 }
 
-/// All keys of the queue.
+/// The key range that contains the whole queue of the lock `name`.
 pub fn keys(name: &[u8]) -> KeyRange {
     KeyRange::Prefix(prefix(name, 1).into())
 }
 
-/// Reads the first `count` keys of the queue, the oldest first.
+/// The query for the first `count` keys of the queue, the oldest first.
 pub fn front_query(name: &[u8], count: usize) -> Query {
     Query {
         sort_by: SortBy::CreateRevision,
@@ -153,7 +156,8 @@ pub fn front_query(name: &[u8], count: usize) -> Query {
     }
 }
 
-/// Reads the key with this token, and then the keys before it, the nearest first.
+/// The query for the key with this fencing token, followed by the keys before it, the nearest
+/// first.
 fn position_query(name: &[u8], limit: usize, token: Token) -> Query {
     Query {
         sort_by: SortBy::CreateRevision,
@@ -175,7 +179,7 @@ pub fn rewrite(key: &Bytes, lease: LeaseId) -> Put {
     }
 }
 
-/// A request to join a queue.
+/// A request to join the queue of a lock.
 #[derive(Clone, Debug)]
 pub struct Entry {
     /// The name of the lock.
@@ -188,15 +192,15 @@ pub struct Entry {
     pub value: Bytes,
     /// Whether to put the key only if the queue is empty.
     pub only_if_free: bool,
-    /// The limit of the key. With `None`, it is 1, and the key joins the queue even if other keys
-    /// have another limit, as that of an etcd client does.
+    /// The semaphore limit of the key. With `None`, the limit is 1, and the key joins the queue
+    /// even if other keys have another limit, like the key of an etcd client.
     pub limit: Option<usize>,
 }
 
-/// The result of an [`Entry`].
+/// The outcome of an [`EnqueueRequest`].
 #[derive(Debug)]
 pub enum Entered {
-    /// The key was created.
+    /// The client's key was created at this position in the queue.
     Created(Position),
     /// The key was in the queue already, and keeps its position and its value.
     Found {
@@ -214,7 +218,7 @@ pub enum Entered {
     OtherLimit {
         /// The first key of the queue.
         holder: KeyValue,
-        /// The other limit.
+        /// The semaphore limit that conflicts with the requested limit.
         limit: usize,
     },
 }
@@ -274,7 +278,8 @@ impl Entry {
         }
     }
 
-    /// Reads the reply to one of the entry's transactions. None if it is not such a reply.
+    /// Interprets the reply to one of this request's transactions. Returns `None` if the reply has
+    /// an unexpected shape.
     pub fn entered(&self, reply: &TransactionReply) -> Option<Entered> {
         match reply.steps.as_slice() {
             [StepReply::Put { .. }, StepReply::Got(found)] => {
@@ -301,7 +306,7 @@ impl Entry {
         }
     }
 
-    /// Why the key was not created, given the first key of the queue.
+    /// Determines why the key was not created, given the first key of the queue.
     fn rejected(&self, holder: KeyValue) -> Entered {
         let limit = limit(&self.name, &holder.key);
         if limit != self.own_limit() {
@@ -319,23 +324,24 @@ impl Entry {
     }
 }
 
-/// What a client knows about its position in a queue.
+/// A client's position in a lock queue, as far as the client knows it.
 ///
-/// While [`query`](Self::query) returns one, read it. Otherwise, pass on what the
-/// [`watches`](Self::watches) report. Ask for the [`turn`](Self::turn) after each step.
+/// While [`query`](Self::query) returns a query, send it. Otherwise, pass on the events of the
+/// [`watches`](Self::watches). Check the [`lock_status`](Self::lock_status) after each step.
 #[derive(Clone, Debug)]
 pub struct Position {
     name: Bytes,
-    /// The most clients that hold the lock at the same time.
+    /// The semaphore limit: the maximum number of clients that hold the lock at the same time.
     limit: usize,
     /// The client's key as it entered the queue, without its value.
     own: KeyValue,
     is_rewritten: bool,
-    /// The revision of the last answer.
+    /// The revision of the last read or watch update.
     seen: Revision,
     knowledge: Knowledge,
 }
 
+/// How much of the queue before its own key a client knows.
 #[derive(Clone, Debug)]
 enum Knowledge {
     /// The client must read its position.
@@ -362,10 +368,10 @@ impl Knowledge {
     }
 }
 
-/// Whether a client may take the lock.
+/// Whether a client in the queue is still waiting, holds the lock, or has lost its position.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Turn {
-    /// Too many keys may be before the client's key.
+    /// The client must wait, because too many keys may be before its key.
     Waiting,
     /// The client holds the lock.
     Acquired,
@@ -409,8 +415,8 @@ impl Position {
         self.seen
     }
 
-    /// Whether fewer keys than the limit were before the client's key at the revision
-    /// [`seen`](Self::seen).
+    /// Whether the client's key held the lock at the [`seen_revision`](Self::seen_revision): fewer
+    /// keys than the limit were before it. This does not check the lease.
     pub fn has_turn(&self) -> bool {
         match &self.knowledge {
             // The rest of a revision may delete the client's key too.
@@ -428,16 +434,17 @@ impl Position {
     }
 
     /// Whether the client has seen a write of its key since it entered the queue. A client that
-    /// [has its turn](Self::has_turn) has missed no write up to the revision [`seen`](Self::seen).
+    /// [holds the lock](Self::holds_lock) has missed no write up to the
+    /// [`seen_revision`](Self::seen_revision).
     pub fn is_rewritten(&self) -> bool {
         self.is_rewritten
     }
 
     /// Decides whether the client holds the lock. `lease_remaining` is the time for which its lease
-    /// certainly exists, by a clock that was read after the last answer.
+    /// certainly exists, by a clock that was read after the last reply or event.
     ///
-    /// An answer may be old. But the client had its turn at the time of the answer, so it keeps
-    /// it for as long as its lease lives.
+    /// A reply may be old. But if the client held the lock at the time of the reply, it keeps the
+    /// lock for as long as its lease lives.
     pub fn turn(&self, lease_remaining: Duration) -> Turn {
         if self.is_gone() || lease_remaining.is_zero() {
             Turn::Lost
@@ -460,7 +467,8 @@ impl Position {
         }
     }
 
-    /// Passes the reply to [`query`](Self::query), with the revision in its header.
+    /// Updates the position with the reply to [`query`](Self::query), and the revision in its
+    /// header.
     pub fn on_read(&mut self, found: &QueryReply, seen: Revision) {
         self.seen = seen;
         if let Some(kv) = found.kvs.first() {
@@ -498,8 +506,8 @@ impl Position {
         watched.into_iter().map(watch).collect()
     }
 
-    /// Passes the events of one revision from a watch. `is_complete` is false if more events of the
-    /// revision follow.
+    /// Updates the position with the events of one revision from a watch. `is_complete` is false if
+    /// more events of the revision follow.
     pub fn on_events(&mut self, revision: Revision, events: &[Event], is_complete: bool) {
         self.seen = self.seen.max(revision);
         for event in events {
@@ -568,7 +576,7 @@ pub fn delete_unless_rewritten(kv: &KeyValue) -> Operation {
     delete(&kv.key, vec![is_last_write])
 }
 
-/// Whether an event takes its position in the queue or its lease from a key.
+/// Whether an event deletes or re-creates a queue key, or changes its lease.
 fn displaces(event: &Event, key: &KeyValue) -> bool {
     match event {
         Event::Put { kv, .. } => kv.key == key.key && !is_same(key, kv),
@@ -601,7 +609,7 @@ mod tests {
 
     const ALIVE: Duration = Duration::from_secs(1);
 
-    /// The key with this token. Its lease has the same number.
+    /// The queue key with this fencing token. Its lease id equals the token.
     fn kv(token: Token) -> KeyValue {
         KeyValue {
             key: key(b"l", 1, token),
@@ -630,7 +638,7 @@ mod tests {
         }
     }
 
-    /// The position of the first of these keys, which is followed by the keys before it.
+    /// The position of the key `tokens[0]`. The other tokens are the keys before it.
     fn position(tokens: &[Token], more: bool) -> Position {
         position_with_limit(1, tokens, more)
     }
@@ -724,7 +732,11 @@ mod tests {
     #[test]
     fn a_client_at_the_back_acquires_only_after_a_read() {
         let mut position = position(&[9, 8, 7, 6], true);
-        let watched: Vec<_> = position.watches().into_iter().map(|it| it.keys).collect();
+        let watched: Vec<_> = position
+            .watches()
+            .into_iter()
+            .map(|watch| watch.keys)
+            .collect();
         assert_eq!(watched, [9, 6].map(|token| KeyRange::Key(kv(token).key)));
 
         position.on_events(12, &[deleted(6), deleted(7), deleted(8)], true);

@@ -8,16 +8,16 @@ pub use raft_node_client::machine::{
 
 pub use crate::watch_cursor::{WatchCursor, WatchMessage};
 
-/// Makes all decisions of a client, without sockets or a clock.
+/// The client's sans-I/O state machine. It routes and retries requests, without sockets or a clock.
 pub type Machine = machine::Machine<Kv, ReadsAndWatches>;
-/// A request to submit.
+/// A request to submit to the [`Machine`].
 pub type Ask = machine::Ask<Kv, Read>;
-/// The result of a request.
+/// The outcome of a request: a reply, not applied, or unknown.
 pub type End = machine::End<Kv>;
-/// An action for the I/O layer.
+/// An action that the [`Machine`] requests from the I/O layer.
 pub type Output = machine::Output<Kv, ReadsAndWatches>;
 
-/// What the store adds to the requests that every node understands.
+/// The extension that adds the store's reads and watches to the generic request machine.
 #[derive(Debug)]
 pub struct ReadsAndWatches;
 
@@ -33,9 +33,9 @@ pub enum Read {
     Query(Query),
     /// Execute a transaction that only reads.
     Transaction(Transaction),
-    /// Read or renew leases. Only the leader answers.
+    /// Read or renew leases. Only the leader serves this request.
     Lease(LeaseRequest),
-    /// Read the users and what they may do. Only the leader answers.
+    /// Read the access document. Only the leader serves this request.
     Access,
 }
 
@@ -57,7 +57,8 @@ impl machine::Read<Kv> for Read {
         }
     }
 
-    /// Only the leader knows how long a lease still lasts, and counts what the rules would refuse.
+    /// Lease and access requests need the leader. Only the leader knows a lease's remaining time,
+    /// and counts the requests that authentication would reject.
     fn needs_leader(&self) -> bool {
         matches!(self, Read::Lease(_) | Read::Access)
     }
@@ -71,7 +72,7 @@ impl machine::Read<Kv> for Read {
         }
     }
 
-    /// A client under load must not lose its locks.
+    /// Lease renewals are urgent, because a client under load must not lose its locks.
     fn is_urgent(&self) -> bool {
         matches!(self, Read::Lease(LeaseRequest::KeepAlive { .. }))
     }

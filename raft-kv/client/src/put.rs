@@ -1,4 +1,4 @@
-//! Sets a key.
+//! `Client::put`, which sets a key, and the options of a put.
 
 use bytes::Bytes;
 use raft_kv_api::{
@@ -92,7 +92,7 @@ impl Put {
         self
     }
 
-    /// Sends the request.
+    /// Sends the put, and waits for its result.
     ///
     /// # Errors
     /// See [`WriteError`]. Dropping the future does not revert the write.

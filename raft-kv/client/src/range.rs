@@ -1,14 +1,15 @@
-//! Reads a range of keys.
+//! `Client::range`, which reads a range of keys.
 //!
-//! A reply has at most 1 MiB. So a long range takes several, which all read the revision of the
-//! first one.
+//! A reply has at most 1 MiB, so a long range is read in pages. All pages read the revision of the
+//! first page.
 
 use super::Client;
 use super::read::{ReadError, read};
 use super::write::into_future;
 use crate::api::{Header, KeyRange, KeyValue, Query, QueryReply, Revision, RevisionError, SortBy};
 
-/// Ends a read that takes longer than the cluster keeps its history.
+/// How often a paginated read restarts after its revision was compacted. The limit ends a read that
+/// takes longer than the cluster keeps its history.
 const RESTARTS_MAX: usize = 3;
 
 /// The result of reading a range.
@@ -114,7 +115,8 @@ impl Range {
     pub async fn send(self) -> Result<Listed, ReadError> {
         for _ in 0..RESTARTS_MAX {
             match self.read_all().await {
-                // A compaction has overtaken the read, and the caller wants no particular revision.
+                // The revision of the first page was compacted. Restart, because the caller wants
+                // no particular revision.
                 Err(ReadError::Revision(RevisionError::Compacted { .. }))
                     if self.query.revision == 0 => {}
                 result => return result,
@@ -149,8 +151,8 @@ impl Range {
         }
 
         let (header, page) = read(&self.client, self.query.clone(), self.stale).await?;
-        let rest = rest_of(&self.query, &page, header.revision);
-        let rest = rest.map(|query| Range { query, ..self });
+        let next_query = rest_of(&self.query, &page, header.revision);
+        let rest = next_query.map(|query| Range { query, ..self });
         Ok((Listed::new(header, page), rest))
     }
 
@@ -162,7 +164,8 @@ impl Range {
         Ok(Listed::new(header, found))
     }
 
-    /// Returns the header of the first reply, so that a watch can continue after its revision.
+    /// Reads all pages in key order. Returns the header of the first page, so that a watch can
+    /// continue after its revision.
     async fn read_in_key_order(&self) -> Result<(Header, QueryReply), ReadError> {
         let query = &self.query;
         let (header, mut found) = read(&self.client, query.clone(), self.stale).await?;
@@ -181,7 +184,7 @@ impl Range {
             return Ok((header, found));
         }
 
-        // A node can continue a list only in key order, so this client has to sort.
+        // A node paginates only in key order, so the client has to sort.
         let unsorted = Query {
             sort_by: SortBy::Key,
             reverse: false,
@@ -192,7 +195,8 @@ impl Range {
         let (header, mut found) = read(&self.client, unsorted.clone(), self.stale).await?;
         let mut rest = rest_of(&unsorted, &found, header.revision);
 
-        // With a limit, keep only the best keys so far. One more shows whether any are left out.
+        // With a limit, keep only the top keys so far. One extra key shows whether any are left
+        // out.
         let best = Query {
             limit: query.limit.saturating_add(1),
             keys_only: false,
@@ -214,8 +218,8 @@ impl Range {
 
 into_future!(Range::send -> Listed, ReadError);
 
-/// The query for the keys after a page in key order, which was read while the store was at the
-/// revision `newest`. None if the page completes the query.
+/// Returns the query for the page after `page`, which was read in key order at the store revision
+/// `newest`. Returns `None` if `page` was the last page.
 fn rest_of(query: &Query, page: &QueryReply, newest: Revision) -> Option<Query> {
     let last = page.kvs.last()?;
     let received = page.kvs.len() as u64;

@@ -1,5 +1,5 @@
-//! Requests in the types of [`raft_kv_api`], for raft-cli, the etcd API and the simulator. This
-//! module has no stable API. Other programs use [`Client`].
+//! Low-level requests in the types of [`raft_kv_api`], for raft-cli, the etcd API and the
+//! simulator. This module has no stable API. Applications use [`Client`].
 
 use std::sync::Arc;
 use std::task::{Context, Poll};
@@ -19,7 +19,7 @@ use crate::{AdminError, Client, ConnectError, EndpointState, Options, Update, Wa
 
 /// The status of all known nodes, at about the same time.
 pub type Overview = raft_node_client::Overview<KvError>;
-/// The status of a node.
+/// One node's entry in an [`Overview`].
 pub type Member = raft_node_client::Member<KvError>;
 
 /// The queue of a lock or an election.
@@ -46,13 +46,13 @@ pub fn in_process<E: Into<String>>(
     Ok(Client::new(inner))
 }
 
-/// Returns a client for tasks that continue after the deadline of this one. It has a time limit for
-/// each request.
+/// Returns a client without the deadline of `client`, for tasks that continue after it. Each
+/// request still has a timeout.
 pub fn lasting(client: &Client) -> Client {
     client.lasting()
 }
 
-/// Sends any request of an operator to the leader.
+/// Sends an administrative request to the leader.
 ///
 /// # Errors
 /// See [`AdminError`].
@@ -68,7 +68,7 @@ pub fn poll_watch(
     watch.poll_update(context)
 }
 
-/// Like [`Client::overview`], with all that the nodes have sent.
+/// Like [`Client::overview`], but returns the complete status of each node.
 pub async fn overview(client: &Client) -> Overview {
     client.inner.overview().await
 }
@@ -78,18 +78,18 @@ pub async fn overview_of_live_nodes(client: &Client, timeout: Duration) -> Overv
     client.inner.overview_of_live_nodes(timeout).await
 }
 
-/// Like [`Client::status`], with all that the node has sent.
+/// Like [`Client::status`], but returns the complete status of the node.
 ///
 /// # Errors
-/// The state of the endpoint, if it did not answer.
+/// The state of the endpoint, if it did not respond.
 pub async fn status(client: &Client, address: &str) -> Result<NodeStatus, EndpointState> {
     client.inner.status(address).await
 }
 
-/// Like [`status`], with the header of the answer.
+/// Like [`status`], but also returns the response header.
 ///
 /// # Errors
-/// The state of the endpoint, if it did not answer.
+/// The state of the endpoint, if it did not respond.
 pub async fn status_with_header(
     client: &Client,
     address: &str,

@@ -1,4 +1,4 @@
-//! What all reads have in common: the request and its errors.
+//! The code that all reads share: sending the request, and `ReadError`.
 
 use bytes::Bytes;
 use raft_kv_api::{
@@ -14,13 +14,13 @@ use super::{Cause, EndpointState, Failure};
 #[derive(Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum ReadError {
-    /// The request is not valid. A retry does not help.
+    /// The request was rejected as invalid or not allowed. A retry does not help.
     #[error("{0}")]
     Refused(RequestError),
     /// The requested revision is compacted, or does not exist yet.
     #[error("{0}")]
     Revision(RevisionError),
-    /// No node answered in time.
+    /// No node responded in time.
     #[error("{0}")]
     Unavailable(Failure),
 }
@@ -36,18 +36,19 @@ impl Client {
     }
 }
 
-/// A range without any key. Every user may read it.
+/// An empty key range, which every user may read.
 pub const NO_KEYS: KeyRange = KeyRange::Range(Bytes::new(), Some(Bytes::new()));
 
-/// What a client can read: a query, or a transaction that only reads.
+/// A read request: a query, or a read-only transaction.
 pub trait Readable: Clone {
-    /// What a node answers.
+    /// The type of the reply to this read.
     type Reply;
 
-    /// The request.
+    /// Wraps the read for the request machine.
     fn into_read(self) -> Read;
 
-    /// None if the reply belongs to another kind of request.
+    /// Extracts the reply to this read. Returns `None` if the reply belongs to another kind of
+    /// request.
     fn reply(reply: Reply) -> Option<Self::Reply>;
 }
 
@@ -94,8 +95,8 @@ pub async fn read<R: Readable>(
     answer::<R>(client.ask(Ask::Read { read, stale }).await)
 }
 
-/// Reads from the state of the client's first endpoint. With `has_seen`, the answer is not older
-/// than what this client has already seen.
+/// Reads from the local state of the client's first endpoint. With `has_seen`, the reply is not
+/// older than any state that this client has already seen.
 ///
 /// # Errors
 /// See [`ReadError`].
@@ -120,12 +121,12 @@ fn answer<R: Readable>(end: End) -> Result<(Header, R::Reply), ReadError> {
             Some(reply) => Ok((header, reply)),
             None => Err(ReadError::Unavailable(Cause::Protocol.into())),
         },
-        // A read changes nothing, so it does not matter whether a node has carried it out.
+        // A read changes nothing, so it does not matter whether a node has executed it.
         End::NotApplied(failure) | End::Unknown(failure) => Err(refused(failure)),
     }
 }
 
-/// Converts the failure of a read.
+/// Converts the failure of a read request to a [`ReadError`].
 pub(super) fn refused(failure: Failure) -> ReadError {
     match failure.cause {
         Cause::Refused(RequestError::App(KvError::Revision(error)))

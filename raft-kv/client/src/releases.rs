@@ -1,22 +1,23 @@
-//! The releases of locks and leases that run in the background, for [`Client::close`].
+//! Tracks the locks and leases that are being released in the background, so that [`Client::close`]
+//! can wait for them.
 //!
 //! [`Client::close`]: crate::Client::close
 
 use tokio::sync::watch;
 
-/// Counts the releases that have begun and not yet ended. Clones share the count.
+/// Counts the releases of locks and leases that are in progress. Clones share the count.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Releases(watch::Sender<()>);
 
-/// A release in progress. It ends when this is dropped.
+/// A guard that counts the release of a lock or lease as pending, until the guard is dropped.
 #[derive(Debug)]
 pub(crate) struct Release {
     _counted: watch::Receiver<()>,
 }
 
 impl Releases {
-    /// Begins a release. Call this where the lock or lease is dropped, and not in the task that
-    /// releases it, because that task may not run before the client is closed.
+    /// Registers a pending release. Call this where the lock or lease is dropped, and not in the
+    /// task that releases it, because that task may not run before the client is closed.
     pub(crate) fn begin(&self) -> Release {
         Release {
             _counted: self.0.subscribe(),

@@ -30,14 +30,15 @@ macro_rules! stream_until_error {
 }
 pub(crate) use stream_until_error;
 
-/// Computes the next item. It owns the source meanwhile, and returns it with the item.
+/// A future that computes the next item. It owns the source meanwhile, and returns it with the
+/// item.
 type Step<S, T> = Pin<Box<dyn Future<Output = (S, T)> + Send>>;
 
-/// Polls a source `S` whose items `T` come from an `async fn`. A step begins when it is first
-/// polled, and is never cancelled. The caller may pause it for any time, so each of its requests
-/// needs its own timeout.
+/// Adapts a source `S`, whose items `T` come from an `async fn`, to a poll function. The future for
+/// an item starts when it is first polled, and is never cancelled. The caller may pause it for any
+/// time, so each of its requests needs its own timeout.
 pub(crate) struct Steps<S, T> {
-    // The lock only makes it `Sync`.
+    // The mutex is never locked. It only makes this type `Sync`.
     current: Mutex<Step<S, T>>,
     step: fn(S) -> Step<S, T>,
 }
@@ -61,6 +62,6 @@ impl<S, T> Steps<S, T> {
 
 impl<S, T> fmt::Debug for Steps<S, T> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Steps").finish_non_exhaustive()
+        f.debug_struct("AsyncItems").finish_non_exhaustive()
     }
 }

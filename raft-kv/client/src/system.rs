@@ -1,16 +1,16 @@
-//! What depends on the operating system: the clock of leases.
+//! The clock that times leases, for each operating system.
 //!
-//! It must run while the machine sleeps, like the clock of the cluster's leader. Otherwise, a
-//! laptop that wakes up would believe that it still holds its locks.
+//! The clock must advance while the machine is suspended, like the clock of the cluster's leader.
+//! Otherwise, a laptop that wakes up would believe that it still holds its locks.
 
 use std::time::Duration;
 
-/// The time since the machine started, including its sleep.
+/// The time since the machine booted, including the time that it was suspended.
 #[cfg(unix)]
 pub(crate) fn boottime() -> Duration {
     use rustix::time::{ClockId, clock_gettime};
 
-    // On macOS, the monotonic clock counts sleep. `Instant` uses another one, which does not.
+    // On macOS, the monotonic clock includes sleep. `Instant` uses another clock, which does not.
     let clock = cfg_select! {
         any(target_os = "linux", target_os = "android") => ClockId::Boottime,
         _ => ClockId::Monotonic,

@@ -34,7 +34,7 @@ pub struct Transacted {
 /// nothing to the log.
 ///
 /// Results are never truncated to fit. If the results exceed one reply (1 MiB), nothing is changed,
-/// and the error is [`ReplyTooLarge`](api::Refusal::ReplyTooLarge).
+/// and the error is [`ReplyTooLarge`](api::Rejection::ReplyTooLarge).
 ///
 /// ```no_run
 /// use raft_kv_client::api::StepReply;
@@ -180,7 +180,8 @@ impl Transaction {
             }
         };
 
-        // Some of these revisions may never exist, or belong to a later write.
+        // The steps may show a revision that the transaction did not create, and that a later write
+        // will get.
         forget_revisions_after(reply.revision, &mut reply.steps);
         Ok(Transacted {
             succeeded: reply.succeeded,
@@ -193,13 +194,13 @@ impl Transaction {
 
 into_future!(Transaction::send -> Transacted, WriteError);
 
-/// Sends a transaction that only reads, with the errors of any other transaction.
+/// Sends a read-only transaction as a linearizable read, and converts its errors to [`WriteError`].
 async fn send_as_read(
     client: &Client,
     transaction: api::Transaction,
 ) -> Result<(Header, TransactionReply), WriteError> {
     let refused = |error| WriteError::Refused(WriteRefusal::Request(error));
-    // The nodes check the same, but this error comes without a request.
+    // The nodes validate the transaction too, but validating it here saves a round trip.
     transaction.validate_read().map_err(refused)?;
 
     match read(client, transaction, false).await {

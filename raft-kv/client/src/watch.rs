@@ -36,7 +36,7 @@ pub enum WatchError {
     /// of that limit.
     #[error("{0}")]
     Refused(RequestError),
-    /// No node answered in time, or the client is closed.
+    /// No node responded in time, or the client is closed.
     #[error("{0}")]
     Unavailable(Failure),
 }
@@ -58,7 +58,7 @@ impl From<ReadError> for WatchError {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Update {
-    /// The revision.
+    /// The revision of the changes.
     pub revision: Revision,
     /// The changes, one for each key.
     pub events: Vec<Event>,
@@ -108,7 +108,8 @@ impl BeginWatch {
 
             let mut watch = open_watch(&client, request.into())?;
             match timeout_at(deadline, watch_started(&mut watch)).await {
-                // A compaction has overtaken the request.
+                // The start revision was compacted before a node accepted the watch. Try again with
+                // a newer revision.
                 Ok(Err(WatchError::Compacted { .. })) if is_from_now => {}
                 Ok(Ok(()) | Err(WatchError::Compacted { .. })) => return Ok(watch),
                 Ok(Err(error)) => return Err(error),
@@ -124,8 +125,10 @@ impl BeginWatch {
 /// If the client is closed.
 pub fn open_watch(client: &Client, cursor: WatchCursor) -> Result<Watch, WatchError> {
     let seen = cursor.seen();
-    let opened = client.inner.open_stream(cursor);
-    let (key, messages) = opened.map_err(WatchError::Unavailable)?;
+    let (key, messages) = client
+        .inner
+        .open_stream(cursor)
+        .map_err(WatchError::Unavailable)?;
 
     Ok(Watch {
         client: client.clone(),
@@ -187,17 +190,19 @@ pub struct Watch {
     client: Client,
     key: WatchKey,
     messages: mpsc::UnboundedReceiver<WatchMessage>,
-    /// The rest of the last message.
+    /// The changes of the last message that the caller has not received yet.
     changes: VecDeque<Change>,
     /// Whether the next message continues the last revision.
     unfinished: bool,
-    /// The size of the last message.
+    /// The size of the last message, in bytes.
     message_bytes: usize,
-    /// The size of the messages before it that were not reported to the machine as taken yet.
+    /// The size of the consumed messages that were not yet reported to the request machine, in
+    /// bytes.
     unreported_bytes: usize,
+    /// The revision up to which all changes have been returned.
     seen: Revision,
     ended: Option<WatchError>,
-    /// Whether it has ended as a `Stream`.
+    /// Whether the `Stream` implementation has yielded an error, which ends the stream.
     has_yielded_error: bool,
 }
 
@@ -240,8 +245,11 @@ impl Watch {
             if let Some(change) = self.changes.pop_front() {
                 // Only the last change of a message can continue in the next one.
                 let complete = !(self.changes.is_empty() && self.unfinished);
-                // A later watch starts after this revision, so it must not skip the rest.
-                self.seen = if complete { change.revision } else { self.seen };
+                // A resumed watch starts after the `seen` revision, so only a complete revision
+                // counts as seen.
+                if complete {
+                    self.seen = change.revision;
+                }
                 return Poll::Ready(Ok(Update {
                     revision: change.revision,
                     events: change.events,
@@ -260,7 +268,8 @@ impl Watch {
         }
     }
 
-    /// Takes the next message. Returns an update if the message only reports progress.
+    /// Receives the next message from the request machine. Returns an update if the message only
+    /// reports progress.
     fn poll_message(&mut self, context: &mut Context<'_>) -> Poll<Option<Update>> {
         // The caller has processed the last message when it asks for more.
         self.report_taken();
@@ -307,7 +316,8 @@ impl Watch {
         self.client.inner.send_on_stream(self.key, progress);
     }
 
-    /// Reports the taken bytes to the machine, but not after every small message.
+    /// Reports the consumed bytes to the request machine, for flow control. Small messages are
+    /// reported in batches.
     fn report_taken(&mut self) {
         self.unreported_bytes += std::mem::take(&mut self.message_bytes);
         if self.unreported_bytes > self.client.inner.stream_bytes_max() / 4 {
@@ -339,9 +349,10 @@ impl Client {
     }
 }
 
-/// The revision of the store, at a time after the call.
+/// Reads the current revision of the store, linearizably.
 async fn newest_revision(client: &Client) -> Result<Revision, WatchError> {
-    // This reads no keys, so every known user may do it. The answer still has the newest revision.
+    // The query reads no keys, so every known user may send it. The response header still has the
+    // newest revision.
     let query = Query {
         count_only: true,
         ..Query::new(NO_KEYS)
@@ -365,7 +376,8 @@ mod tests {
     use super::super::Options;
     use super::*;
 
-    /// Otherwise, the machine pauses a watch that receives only progress after two days.
+    /// If progress messages were not reported, the request machine would pause an idle watch after
+    /// two days.
     #[tokio::test]
     async fn every_message_is_reported_as_taken() {
         let client = Client::connect(["127.0.0.1:1"], Options::default()).unwrap();

@@ -12,18 +12,18 @@ use raft_node_client::machine::{Stream, StreamReply};
 
 use crate::Failure;
 
-/// After this number of refusals, a watch ends. A follower may not know a new right yet, and another
-/// node may have capacity.
+/// A watch ends after this many rejections. It is retried because a follower may not know a new
+/// permission yet, and another node may have capacity.
 const REFUSALS_MAX: u32 = 3;
 
-/// A message of a watch.
+/// A message that the request machine delivers to the owner of a watch.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum WatchMessage {
     /// A node has accepted the watch. From now on, the watch waits if all nodes are full.
     Started,
     /// Changes in the order of their revisions, each once.
     Changes {
-        /// The changes.
+        /// The changes, grouped by revision.
         changes: Vec<Change>,
         /// Whether the next message continues the last revision.
         unfinished: bool,
@@ -31,18 +31,19 @@ pub enum WatchMessage {
     /// All changes up to a revision have been received. While the store is idle, the revision is
     /// repeated.
     Progress {
-        /// The revision.
+        /// The revision up to which all changes have been received.
         revision: Revision,
     },
-    /// The watch has ended: it was refused or [compacted](crate::api::RevisionError::Compacted),
-    /// there are too many watches, waiting is [no use](crate::Client::reason_to_stop), or the
-    /// machine is closed.
+    /// The watch has ended: it was rejected or [compacted](crate::api::RevisionError::Compacted),
+    /// there are too many watches, retrying is [pointless](crate::Client::reason_to_stop), or the
+    /// request machine is closed.
     Ended(Failure),
 }
 
 impl WatchMessage {
-    /// The approximate size in memory, in bytes. It counts until the caller has
-    /// [taken](raft_node_client::machine::Machine::taken) the message.
+    /// The approximate size of the message in memory, in bytes. It counts against the buffer limit
+    /// of the watch until the caller has [consumed](raft_node_client::machine::Machine::taken) the
+    /// message.
     pub fn bytes(&self) -> usize {
         match self {
             WatchMessage::Changes { changes, .. } => changes.iter().map(change_bytes).sum(),
@@ -64,14 +65,14 @@ fn change_bytes(change: &Change) -> usize {
     FIXED + change.events.iter().map(event).sum::<usize>()
 }
 
-/// What a watch has received so far.
+/// The position of a watch in the history, from which the watch can resume on any node.
 #[derive(Debug)]
 pub struct WatchCursor {
-    /// The request. `from` is the first revision that was not received completely.
+    /// The watch request. Its `from` is the first revision that was not received completely.
     watch: Watch,
-    /// The number of events of that revision that were received.
+    /// The number of events of the revision `watch.from` that were received.
     received_events: usize,
-    /// How many of these events the current endpoint still has to repeat.
+    /// How many of the received events the current endpoint will still send again.
     events_to_skip: usize,
     acceptance: Acceptance,
 }
@@ -80,7 +81,8 @@ pub struct WatchCursor {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Acceptance {
     Pending,
-    /// The caller was told so, but the watch went to a node of 0.1.0, which has not answered yet.
+    /// The watch was reported to the caller as started, but it went to a node of release 0.1.0,
+    /// which has not responded yet.
     Presumed,
     Confirmed,
 }
@@ -175,7 +177,7 @@ impl Stream<Kv> for WatchCursor {
     fn refusals_max(&self, error: &RequestError) -> Option<u32> {
         let is_confirmed = self.acceptance == Acceptance::Confirmed;
         match error {
-            // Other nodes would refuse the watch too, unless they keep more history.
+            // Other nodes would reject the watch too, unless they keep more history.
             RequestError::App(KvError::Revision(_))
             | RequestError::Invalid(_)
             | RequestError::TooLarge { .. } => Some(1),
@@ -202,7 +204,8 @@ impl Stream<Kv> for WatchCursor {
 }
 
 impl WatchCursor {
-    /// A watch that takes over from an accepted watch. It waits if all nodes are full.
+    /// Creates a cursor for a watch that replaces an accepted watch. Unlike a new watch, it waits
+    /// if no node has capacity.
     pub fn continuing(watch: Watch) -> WatchCursor {
         WatchCursor {
             acceptance: Acceptance::Confirmed,
@@ -216,18 +219,19 @@ impl WatchCursor {
     }
 
     fn on_changes(&mut self, mut changes: Vec<Change>, unfinished: bool) -> Option<WatchMessage> {
-        let continued = changes
-            .last()
-            .filter(|_| unfinished)
-            .map(|last| last.revision);
+        let continued = if unfinished {
+            changes.last().map(|last| last.revision)
+        } else {
+            None
+        };
         changes.retain_mut(|change| self.advance(change, continued));
 
-        // Everything was received before.
+        // The message only repeated events that were received before.
         if changes.is_empty() {
             return None;
         }
 
-        // The last change may have been removed above.
+        // The unfinished revision may have been removed as a duplicate.
         let unfinished = changes.last().map(|last| last.revision) == continued;
         Some(WatchMessage::Changes {
             changes,
@@ -248,7 +252,8 @@ impl WatchCursor {
             return None;
         }
 
-        // Another endpoint can then continue here, even if the history before is compacted.
+        // Advance the cursor, so that the watch can resume on another endpoint even if the earlier
+        // history is compacted.
         self.watch.from = next;
         Some(WatchMessage::Progress { revision })
     }
@@ -256,7 +261,7 @@ impl WatchCursor {
     /// Removes the events that were received before, and updates the position of the watch. Returns
     /// false if nothing new remains. `continued` is the revision that the next message continues.
     fn advance(&mut self, change: &mut Change, continued: Option<Revision>) -> bool {
-        // Another endpoint has sent it before.
+        // Another endpoint has already sent this revision.
         if change.revision < self.watch.from {
             return false;
         }

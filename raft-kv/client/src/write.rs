@@ -1,4 +1,4 @@
-//! What all writes have in common: the request and its errors.
+//! The code that all writes share: sending the command, and `WriteError`.
 
 use std::pin::Pin;
 
@@ -10,10 +10,10 @@ use super::Client;
 use super::machine::{Ask, End};
 use super::{Cause, Failure};
 
-/// The future of a request.
+/// The boxed future that a request builder returns when it is awaited.
 pub type RequestFuture<'a, T, E> = Pin<Box<dyn Future<Output = Result<T, E>> + Send + 'a>>;
 
-/// Lets `.await` send a request with one of its methods.
+/// Implements `IntoFuture` for a request builder, so that `.await` calls the given method.
 macro_rules! into_future {
     ($request:ident::$method:ident -> $output:ty, $error:ty) => {
         impl IntoFuture for $request {
@@ -79,9 +79,10 @@ pub async fn write(
     client: &Client,
     operation: Operation,
 ) -> Result<(Header, CommandReply), WriteError> {
-    // The nodes check the same, but this error comes without a request.
-    let valid = operation.validate();
-    valid.map_err(|error| WriteError::Refused(WriteRefusal::Request(error)))?;
+    // The nodes validate the operation too, but validating it here saves a round trip.
+    operation
+        .validate()
+        .map_err(|error| WriteError::Refused(WriteRefusal::Request(error)))?;
     send(client, operation).await
 }
 
@@ -89,7 +90,7 @@ async fn send(client: &Client, operation: Operation) -> Result<(Header, CommandR
     command_reply(client.ask(Ask::Write(operation)).await)
 }
 
-/// The reply to a command, or the reason why it has none.
+/// Converts the outcome of a write request to its reply or a [`WriteError`].
 fn command_reply(end: End) -> Result<(Header, CommandReply), WriteError> {
     match end {
         End::Replied {
@@ -114,7 +115,7 @@ fn command_reply(end: End) -> Result<(Header, CommandReply), WriteError> {
     }
 }
 
-/// The error for a reply to another command.
+/// The error for a reply whose type does not match the command.
 pub(super) fn unexpected_reply() -> WriteError {
     WriteError::Unknown(Cause::Protocol.into())
 }

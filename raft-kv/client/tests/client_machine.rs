@@ -31,7 +31,7 @@ fn ms(millis: u64) -> Time {
     Duration::from_millis(millis)
 }
 
-/// A request machine, and what it wanted so far.
+/// A request machine, and the outputs that it has produced so far.
 struct Script {
     machine: Machine,
     now: Time,
@@ -157,7 +157,7 @@ impl Script {
         self.drain();
     }
 
-    /// Answers the question for the leader.
+    /// Responds to the status request with which the client looks for the leader.
     fn say(&mut self, connection: ConnectionId, role: NodeRole, term: u64, leader: Option<&str>) {
         let (id, _) = self
             .take(connection, |r| matches!(r, Request::Status))
@@ -180,7 +180,7 @@ impl Script {
         }
     }
 
-    /// Answers the request to open a session.
+    /// Responds to the request to open a session.
     fn register(&mut self, connection: ConnectionId, session: u64) {
         let (id, command) = self.take_write(connection);
         assert_eq!(command, Command::register_session());
@@ -426,7 +426,7 @@ fn a_busy_leader_is_asked_again_after_a_pause() {
     assert_eq!(
         (command.sequence, command.first_outstanding),
         (3, 3),
-        "the refused number is used again"
+        "the rejected sequence number is used again"
     );
     script.answer(a, id, applied(3));
     assert!(matches!(script.end(key), End::Replied { .. }));

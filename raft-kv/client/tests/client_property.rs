@@ -2,7 +2,7 @@
 //! one real store. Frames are delayed, lost or reordered (but never repeated, because they use
 //! TCP), the leader changes, and sessions are evicted.
 //!
-//! Every request must end exactly once, at its deadline at the latest. An answered write was
+//! Every request must end exactly once, at its deadline at the latest. An acknowledged write was
 //! applied once. A write that ended as "not applied" must never be applied, not even by a frame
 //! that arrives later. The number of outputs is limited, so the client cannot overload the nodes.
 

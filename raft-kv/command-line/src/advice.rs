@@ -1,22 +1,23 @@
-//! What operators can type to solve a problem.
+//! Advice for operators: the command or flag that solves each kind of problem.
 //!
-//! The libraries only say what has happened, because other programs use them too. `raft-kv` gives
-//! [`STORE`] to its node, for the log, the status and the status page. `raft-cli` adds advice to
-//! refusals, and to what it finds out itself.
+//! The libraries only say what has happened, because other applications use them too. `raft-kv`
+//! gives [`STORE`] to its node, for the log, the status and the web UI. `raft-cli` adds advice to
+//! rejections, and to the problems that it detects itself.
 
 use raft_node_machine::backup_file::BackupError;
 use raft_node_protocol::{Advisor, ProblemKind, host_of, shell_word};
 
-/// For a cluster whose nodes run `raft-kv serve`.
+/// The advisor for a cluster whose nodes run `raft-kv serve`.
 pub const STORE: Advisor = Advisor::new(for_store);
 
 /// Like [`STORE`], for a cluster whose nodes are services of systemd.
 pub const STORE_UNDER_SYSTEMD: Advisor = Advisor::new(for_store_under_systemd);
 
-/// For a cluster whose nodes may run another program.
+/// The advisor for a cluster whose nodes may be embedded in any application.
 pub const ANY_PROGRAM: Advisor = Advisor::new(for_any_program);
 
-/// For the data directory of a database, which only its engine can read.
+/// The advice for disaster recovery from the data directory of a database, which only the
+/// database's engine can read.
 pub const RECOVER_DATABASE: &str = "the application must export it: with SQLite, call \
     `raft_sqlite::Source::new(DIR).export(FILE)`, then `raft_sqlite::restore` with that file on each \
     new node; for other engines, see docs/databases.md";
@@ -163,7 +164,8 @@ fn for_any_program(kind: &ProblemKind) -> Option<String> {
     })
 }
 
-/// How to get a backup, if the file is something similar.
+/// Returns advice on how to create a backup, if the given file is a node's snapshot or an etcd
+/// snapshot instead.
 #[must_use]
 pub fn for_backup(error: &BackupError) -> Option<&'static str> {
     match error {
@@ -190,15 +192,15 @@ fn then_promote(node: u64, promotable: bool) -> String {
     }
 }
 
-/// The command that starts a node of the store.
+/// Formats the `raft-kv serve` command that starts a node.
 fn serve(node: u64, address: &str, options: &str, tls: bool) -> String {
     let tls = if tls { " --tls-dir DIR" } else { "" };
     let address = shell_word(address);
     format!("`raft-kv serve --id {node} --listen {address} --data-dir DIR{options}{tls}`")
 }
 
-/// The command that starts the service of the package on another machine. With `raft-kv serve`,
-/// root would create files that the service cannot open.
+/// Formats the command that starts the systemd service on the host of `address`. With `raft-kv
+/// serve`, root would create files that the service cannot open.
 fn start_service(address: &str) -> String {
     let host = shell_word(host_of(address));
     format!("ssh root@{host} systemctl start raft-kv")

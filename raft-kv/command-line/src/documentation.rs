@@ -1,9 +1,9 @@
-//! Completion scripts and manual pages for a program whose command line clap parses.
+//! Generates shell completion scripts and manual pages from a clap command.
 
 use clap::Command;
 pub use clap_complete::Shell;
 
-/// Creates the completion script of a program.
+/// Generates the completion script of a binary for `shell`.
 #[must_use]
 pub fn completions(mut command: Command, shell: Shell) -> String {
     let name = command.get_name().to_owned();
@@ -12,16 +12,16 @@ pub fn completions(mut command: Command, shell: Shell) -> String {
     let script = String::from_utf8_lossy(&script).into_owned();
 
     match shell {
-        // Work around a bug of `clap_complete` (clap issue 6421). For a program with a hyphen in
-        // its name, the script for bash uses two names for one state, and completes nothing after a
+        // Work around a bug of `clap_complete` (clap issue 6421). For a binary with a hyphen in its
+        // name, the script for bash uses two names for one state, and completes nothing after a
         // subcommand.
         Shell::Bash => script.replace(&name.replace('-', "__subcmd__"), &name.replace('-', "__")),
         _ => script,
     }
 }
 
-/// Writes the manual pages of a program to a directory: one for the program, and one for each of
-/// its commands.
+/// Writes the manual pages of a binary to a directory: one for the binary, and one for each of its
+/// subcommands.
 ///
 /// # Errors
 /// If a file cannot be written.
@@ -81,8 +81,8 @@ mod manual {
         fs::write(folder.join(page.get_filename()), text)
     }
 
-    /// Converts the text after the options. `Man` would put the examples into a section EXTRA, and
-    /// join their lines.
+    /// Converts the `after_help` text of a command to sections of a manual page. `Man` would put
+    /// the examples into a section EXTRA, and join their lines.
     fn notes_sections(notes: &str) -> Roff {
         let mut roff = Roff::new();
         for block in notes.split("\n\n") {

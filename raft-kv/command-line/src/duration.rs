@@ -22,7 +22,7 @@ const PARSER: DurationParser<'static> = DurationParser::builder()
 /// Only 0 needs no unit. The result is rounded up to milliseconds.
 ///
 /// # Errors
-/// A message for the user.
+/// If `text` is not a valid duration. The error is a message for the user.
 pub fn parse(text: &str) -> Result<Duration, &'static str> {
     const EXPECTED: &str = "use numbers with units, such as 500ms, 1.5s, 1m30s, 1h or 2d";
 

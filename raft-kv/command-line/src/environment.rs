@@ -12,7 +12,8 @@ use clap::{ArgMatches, Command, Error};
 /// A variable that is set but empty counts as unset, so that one Compose file can serve all nodes.
 ///
 /// # Errors
-/// Those of clap. An error about a value that comes from a variable names the variable.
+/// If clap rejects the command line. An error about a value from an environment variable names the
+/// variable.
 pub fn parse(command: Command, words: &[OsString]) -> Result<ArgMatches, Error> {
     let is_empty = |name: &OsStr| env::var_os(name).is_some_and(|value| value.is_empty());
     let command = without_variables(command, &is_empty);
@@ -26,12 +27,12 @@ pub fn parse(command: Command, words: &[OsString]) -> Result<ArgMatches, Error> 
     })
 }
 
-/// The variable that an error is about, if it is about one. The error itself names only the option,
-/// which the words may give as well.
+/// Returns the environment variable whose value has caused `error`, if any. clap's error names only
+/// the option, which may also be on the command line.
 fn variable_at_fault(command: &Command, words: &[OsString], error: &Error) -> Option<String> {
     let option = error.get(ContextKind::InvalidArg)?;
 
-    // An error that stays when no variable is read is about the words.
+    // If the error persists without any environment variable, the command line has caused it.
     let by_words = without_variables(command.clone(), &|_| true).try_get_matches_from(words);
     if by_words.is_err_and(|error| error.get(ContextKind::InvalidArg) == Some(option)) {
         return None;
@@ -41,12 +42,12 @@ fn variable_at_fault(command: &Command, words: &[OsString], error: &Error) -> Op
         return None;
     };
     let mut command = command.clone();
-    // Without this, clap cannot format an option.
+    // clap cannot format an option before the command is built.
     command.build();
     variable_of(&command, option)
 }
 
-/// The variable of an option, which is given as clap formats it: `--id <ID>`.
+/// Returns the environment variable of `option`, which is given as clap formats it: `--id <ID>`.
 fn variable_of(command: &Command, option: &str) -> Option<String> {
     let arguments = command.get_arguments();
     let variable = arguments
@@ -56,7 +57,8 @@ fn variable_of(command: &Command, option: &str) -> Option<String> {
     variable.or_else(|| subcommands.find_map(|command| variable_of(command, option)))
 }
 
-/// Removes the variables that `skips` selects from a command and its subcommands.
+/// Makes a command and its subcommands ignore the environment variables for which `is_ignored`
+/// returns true.
 fn without_variables(command: Command, skips: &dyn Fn(&OsStr) -> bool) -> Command {
     let command = command.mut_args(|argument| {
         if argument.get_env().is_some_and(skips) {

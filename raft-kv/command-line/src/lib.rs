@@ -1,4 +1,4 @@
-//! What the command lines of `raft-kv` and `raft-cli` have in common.
+//! The command-line code that `raft-kv` and `raft-cli` share.
 //!
 //! This crate is internal, and has no stable API.
 

@@ -1,15 +1,15 @@
-//! Words of the commands that users paste into their shell.
+//! Shell quoting for the suggested commands that users paste into their shell.
 
 use std::ffi::OsStr;
 use std::path::Path;
 
-/// Quotes a word. It also quotes what only some shells expand, such as braces. Bytes that a
-/// terminal cannot show get the form `$'\xNN'` of POSIX.1-2024.
+/// Quotes a word for a Unix shell, including characters that only some shells expand, such as
+/// braces. Bytes that a terminal cannot show get the form `$'\xNN'` of POSIX.1-2024.
 pub fn quote(word: impl AsRef<OsStr>) -> String {
     let word = word.as_ref();
     match word.to_str() {
         Some(text) if !text.is_empty() && text.bytes().all(is_plain) => text.to_owned(),
-        // In advice, a backtick before our name marks a command.
+        // A backtick before `raft-` must be escaped, because in advice it starts a command.
         Some(text) if !text.contains(char::is_control) && !text.contains("`raft-") => {
             format!("'{}'", text.replace('\'', r"'\''"))
         }
@@ -20,7 +20,7 @@ pub fn quote(word: impl AsRef<OsStr>) -> String {
     }
 }
 
-/// Quotes a path so that no program takes it for an option.
+/// Quotes a path so that no command mistakes it for an option.
 #[must_use]
 pub fn quote_path(path: &Path) -> String {
     match path.as_os_str().as_encoded_bytes() {
@@ -29,7 +29,7 @@ pub fn quote_path(path: &Path) -> String {
     }
 }
 
-/// An option with its value, which may start with a hyphen.
+/// Formats an option with its quoted value. Uses `--name=value` if the value starts with a hyphen.
 pub fn option(name: &str, value: impl AsRef<OsStr>) -> String {
     if value.as_ref().as_encoded_bytes().starts_with(b"-") {
         format!("{name}={}", quote(value))

@@ -1,11 +1,11 @@
 //! Serves the requests of a connection in batches, on the task of that connection.
 //!
 //! ```text
-//! encode all answers ─► HTTP reads and writes ─► start all new requests ─► one write to the socket
+//! encode all responses ─► HTTP reads and writes ─► start all new requests ─► one socket write
 //! ```
 //!
 //! Nothing else runs on the thread between the requests of a batch. So the client library passes
-//! them to the node together, and their answers return together.
+//! them to the node together, and their responses return together.
 
 use std::future::poll_fn;
 use std::io::{self, IoSlice, Write};
@@ -20,15 +20,15 @@ use tokio::task::coop::unconstrained;
 
 use crate::lock;
 
-/// A write waits while the buffer has this many bytes.
+/// The size of the write buffer at which further writes wait for the socket.
 const BUFFER_BYTES_MAX: usize = 64 << 10;
-/// An idle connection keeps a buffer of at most this size.
+/// The maximum capacity of the write buffer that an idle connection keeps.
 const IDLE_BYTES_MAX: usize = 8 << 10;
 
-/// Answers one request.
+/// The future that serves one HTTP request.
 type Request = Pin<Box<dyn Future<Output = ()> + Send>>;
 
-/// The open requests of a connection, and their unsent answers.
+/// Runs the open requests of a connection in batches, and buffers their responses.
 pub struct Batches<S> {
     arrived: Arrivals,
     running: FuturesUnordered<Request>,
@@ -36,7 +36,7 @@ pub struct Batches<S> {
 }
 
 impl<S: AsyncWrite + Unpin> Batches<S> {
-    /// Takes the socket of a connection.
+    /// Creates the batch runner for the socket of a connection.
     pub fn new(stream: S) -> Self {
         let buffer = Buffer {
             stream,
@@ -50,18 +50,18 @@ impl<S: AsyncWrite + Unpin> Batches<S> {
         }
     }
 
-    /// The executor for hyper's connection.
+    /// Returns the executor to pass to hyper's connection builder.
     pub fn executor(&self) -> Arrivals {
         self.arrived.clone()
     }
 
-    /// The socket for hyper's connection.
+    /// Returns the buffered socket on which hyper must serve the connection.
     pub fn stream(&self) -> Buffered<S> {
         Buffered(self.stream.0.clone())
     }
 
-    /// Runs hyper's connection and its requests until it ends, or the socket fails. After a
-    /// cancellation, another call continues.
+    /// Drives hyper's connection and its requests until the connection ends or the socket fails.
+    /// Cancel safe: another call continues the work.
     pub async fn serve(&mut self, mut connection: Pin<&mut impl Future>) {
         poll_fn(|cx| {
             self.run_requests(cx);
@@ -85,13 +85,13 @@ impl<S: AsyncWrite + Unpin> Batches<S> {
     }
 }
 
-/// Polls even if the requests have used up the turn that tokio gives to a task. Otherwise, a few
-/// busy streams could keep their connection from its socket.
+/// Polls `future` even if the requests have exhausted the task's cooperative budget in tokio.
+/// Otherwise, a few busy streams could keep their connection from its socket.
 fn poll_always<F: Future>(future: F, cx: &mut Context<'_>) -> Poll<F::Output> {
     pin!(unconstrained(future)).poll(cx)
 }
 
-/// Collects the requests that hyper has read, instead of starting a task for each.
+/// An executor that queues the requests that hyper has read, instead of spawning a task for each.
 #[derive(Clone, Default)]
 pub struct Arrivals(Arc<Mutex<Vec<Request>>>);
 
@@ -101,21 +101,21 @@ impl<F: Future<Output = ()> + Send + 'static> hyper::rt::Executor<F> for Arrival
     }
 }
 
-/// A socket that sends at the end of a batch, and not when it is flushed. `h2` flushes after each
-/// answer of 256 bytes or more.
+/// A buffered socket that sends at the end of a batch, and ignores flushes. `h2` flushes after each
+/// response of 256 bytes or more.
 ///
-/// Only the task of the connection takes the lock, so it never waits.
+/// Only the task of the connection takes the lock, so the lock is never contended.
 pub struct Buffered<S>(Arc<Mutex<Buffer<S>>>);
 
 struct Buffer<S> {
     stream: S,
     bytes: Vec<u8>,
-    /// The socket has taken this many of them.
+    /// The number of buffered bytes that were already written to the socket.
     sent: usize,
 }
 
 impl<S: AsyncWrite + Unpin> Buffer<S> {
-    /// Ready when all bytes are sent.
+    /// Writes the buffer to the socket. Ready when all bytes are sent.
     fn poll_send(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         while let Some(unsent @ [_, ..]) = self.bytes.get(self.sent..) {
             match ready!(Pin::new(&mut self.stream).poll_write(cx, unsent))? {
@@ -160,14 +160,14 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Buffered<S> {
             ready!(buffer.poll_send(cx))?;
         }
 
-        // Large answers would only be copied once more.
+        // Large writes bypass the buffer, which would only add a copy.
         let length: usize = slices.iter().map(|slice| slice.len()).sum();
         if length >= BUFFER_BYTES_MAX {
             ready!(buffer.poll_send(cx))?;
             return Pin::new(&mut buffer.stream).poll_write_vectored(cx, slices);
         }
 
-        // More parts of this answer will follow. Growing step by step would copy them again.
+        // More chunks of this response will follow. Growing step by step would copy them again.
         if length > IDLE_BYTES_MAX {
             let missing = BUFFER_BYTES_MAX + length - buffer.bytes.len();
             buffer.bytes.reserve_exact(missing);

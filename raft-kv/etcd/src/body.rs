@@ -1,4 +1,4 @@
-//! Messages in the bodies of HTTP answers: as gRPC sends them, or as JSON documents.
+//! Encodes the bodies of HTTP responses, as gRPC messages or as JSON documents.
 
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
@@ -17,11 +17,11 @@ use crate::json;
 use crate::json_response::Document;
 use crate::memory::holding;
 
-/// Messages up to this size need no reservation, because their request has paid for them.
+/// The largest message that needs no memory reservation, because that of its request covers it.
 pub(crate) const SMALL_BYTES: usize = 4 << 10;
-/// A JSON answer is made in parts of about this length.
+/// The approximate size of the chunks in which a large JSON response is written.
 const DOCUMENT_PART_BYTES: usize = 64 << 10;
-/// The length of the head of a gRPC message: whether it is compressed, and its length.
+/// The length of the prefix of a gRPC message: the compression flag and the message length.
 pub const HEAD_BYTES: usize = 5;
 
 const GRPC: HeaderValue = HeaderValue::from_static("application/grpc");
@@ -29,18 +29,19 @@ const GRPC_OK: HeaderValue = HeaderValue::from_static("0");
 const GRPC_STATUS: HeaderName = HeaderName::from_static("grpc-status");
 const GRPC_MESSAGE: HeaderName = HeaderName::from_static("grpc-message");
 
-/// How the messages of a request are encoded.
+/// The wire format of a request and its response.
 #[derive(Clone)]
 pub(crate) enum Format {
     Grpc,
-    /// None if the method has no messages, because it is not supported.
+    /// JSON, with the descriptor of the method. None if the method is not supported.
     Json(Option<MethodDescriptor>),
 }
 
-/// An answer, whose messages are encoded for gRPC.
+/// The messages of a response, encoded for gRPC.
 pub(crate) enum Messages {
     One(Bytes),
-    /// One large message. `first` is from [`first_part`], and the others have no head.
+    /// One large message that is sent in parts. `first` is from [`encode_first_part`], and the
+    /// other parts have no gRPC prefix.
     Parts {
         first: Bytes,
         rest: Encoded,
@@ -48,13 +49,13 @@ pub(crate) enum Messages {
     Stream(Encoded),
 }
 
-/// Encoded messages, or parts of one, until the first error.
+/// Receives the encoded messages of a response, or the parts of one message, until the first error.
 pub(crate) type Encoded = mpsc::Receiver<Result<Chunks, Status>>;
 
-/// Data of a stream that nothing may interrupt.
+/// The bytes of one item of a response stream. No other data may be sent between its chunks.
 pub(crate) enum Chunks {
     One(Bytes),
-    /// A large message, whose chunks are made when they can be sent.
+    /// A large message, whose chunks are encoded only when they can be sent.
     Lazy(Box<dyn Iterator<Item = Bytes> + Send>),
 }
 
@@ -79,8 +80,8 @@ pub(crate) fn frame_of_length(message: &impl Message, length: usize) -> Bytes {
     frame.into()
 }
 
-/// Encodes the first fields of a message, which continues with `rest_bytes`. None if it is too long
-/// for gRPC.
+/// Encodes the gRPC prefix and the first fields of a message, of which `rest_bytes` more will
+/// follow. None if the message is too long for gRPC.
 pub(crate) fn first_part(fields: &impl Message, rest_bytes: usize) -> Option<Bytes> {
     let length = fields.encoded_len();
     u32::try_from(length + rest_bytes).ok()?;
@@ -90,7 +91,7 @@ pub(crate) fn first_part(fields: &impl Message, rest_bytes: usize) -> Option<Byt
     Some(frame.freeze())
 }
 
-/// Adds the head of a message with this length, and these fields of it.
+/// Appends the gRPC prefix for a message of `length` bytes, and then `fields`.
 pub(crate) fn put_frame(out: &mut impl BufMut, fields: &impl Message, length: usize) {
     // The message is not compressed.
     out.put_u8(0);
@@ -98,7 +99,7 @@ pub(crate) fn put_frame(out: &mut impl BufMut, fields: &impl Message, length: us
     fields.encode_raw(out);
 }
 
-/// The body of an HTTP answer.
+/// The body of an HTTP response of the etcd API.
 pub struct Body {
     content: Content,
     _request: Option<Incoming>,
@@ -109,30 +110,30 @@ enum Content {
         data: Option<Bytes>,
         trailers: Option<HeaderMap>,
     },
-    /// A part of a large JSON answer, and the rest of it.
+    /// A large JSON response: the next chunk to send, and the document that produces the rest.
     Document {
         part: Vec<u8>,
         rest: Document,
-        /// The parts of the message that the document does not have yet.
+        /// The parts of the protobuf message that were not yet added to the document.
         unread: Option<Encoded>,
-        /// The message, with the memory that it holds, and the memory of the request.
+        /// Keeps the memory of the message and of the request reserved until the body is sent.
         _held: (Bytes, Permit),
     },
     Stream {
-        /// What is left of the current message.
+        /// The unsent chunks of the current message.
         current: Option<Box<dyn Iterator<Item = Bytes> + Send>>,
         messages: Encoded,
-        /// Whether the messages are the parts of one.
+        /// Whether the stream carries the parts of a single message.
         is_one_message: bool,
         format: Format,
         is_ended: bool,
-        /// The memory of the request.
+        /// Keeps the memory of the request reserved until the stream ends.
         _memory: Permit,
     },
 }
 
 impl Body {
-    /// A body with this content.
+    /// Creates a body that is completely in memory.
     pub fn whole(data: impl Into<Bytes>) -> Self {
         Self::with_trailers(data.into(), None)
     }
@@ -144,8 +145,8 @@ impl Body {
         })
     }
 
-    /// Keeps a request until its answer is sent. If HTTP/2 drops a request that has not arrived
-    /// completely, it cancels the answer, too.
+    /// Keeps a request alive until its response is sent. Dropping an HTTP/2 request that has not
+    /// arrived completely would cancel the response too.
     pub(crate) fn after(self, request: Incoming) -> Self {
         Self {
             _request: Some(request),
@@ -179,7 +180,7 @@ impl hyper::body::Body for Body {
             Content::Document {
                 part, rest, unread, ..
             } => {
-                // Further parts are written only when they can be sent, so the whole document is
+                // Further chunks are written only when they can be sent, so the whole document is
                 // never in memory.
                 while part.is_empty() && !rest.is_complete() {
                     if let Some(unread) = unread.as_mut().filter(|_| rest.needs_fields()) {
@@ -237,7 +238,7 @@ impl hyper::body::Body for Body {
                 data,
                 trailers: None,
             } => SizeHint::with_exact(data.as_ref().map_or(0, Bytes::len) as u64),
-            // A message of gRPC has its length, so a header for that would only cost time.
+            // A gRPC message contains its length, so `Content-Length` would only cost time.
             Content::Whole { .. } | Content::Document { .. } | Content::Stream { .. } => {
                 SizeHint::default()
             }
@@ -246,8 +247,8 @@ impl hyper::body::Body for Body {
 }
 
 impl Format {
-    /// The HTTP answer with these messages or this error. The request keeps its memory until the
-    /// client has read the answer.
+    /// Builds the HTTP response for these messages or this error. The memory of the request stays
+    /// reserved until the client has read the response.
     pub(crate) fn response(self, answer: Result<(Messages, Permit), Status>) -> Response<Body> {
         let mut status = StatusCode::OK;
         let mut headers = HeaderMap::new();
@@ -256,7 +257,7 @@ impl Format {
                 let data = holding(message, memory);
                 Body::with_trailers(data, Some(grpc_trailers(None)))
             }
-            // An error without a message has no trailers.
+            // An error before the first message has its status in the headers, not in trailers.
             (Self::Grpc, Err(error)) => {
                 headers = grpc_trailers(Some(&error));
                 Body::whole("")
@@ -266,7 +267,7 @@ impl Format {
                 let mut part = Vec::new();
                 rest.write(&mut part, DOCUMENT_PART_BYTES);
 
-                // The message holds the memory of the answer.
+                // The protobuf message owns the memory reservation of the response.
                 let held = (message, memory);
                 if rest.is_complete() {
                     Body::whole(holding(part.into(), held))
@@ -321,7 +322,8 @@ impl Format {
         })
     }
 
-    /// The next message of a stream, or its end. Each JSON message is one chunk of HTTP.
+    /// Returns the HTTP frame for the next message of a stream, or for its end. Each JSON message
+    /// is one HTTP chunk.
     fn stream_frame(&self, message: Option<Result<Bytes, Status>>) -> Option<Frame<Bytes>> {
         Some(match (self, message) {
             (Self::Grpc, Some(Ok(message))) => Frame::data(message),
@@ -330,7 +332,7 @@ impl Format {
             (Self::Grpc, None) => Frame::trailers(grpc_trailers(None)),
             (Self::Json(method), Some(Ok(message))) => {
                 let document = json::result(method.as_ref(), without_head(message.clone()));
-                // The message holds the memory.
+                // The protobuf message owns the memory reservation, so keep it alive.
                 Frame::data(holding(document, message))
             }
             (Self::Json(_), Some(Err(error))) => Frame::data(json::stream_error(&error)),
@@ -339,13 +341,13 @@ impl Format {
     }
 }
 
-/// Ends an answer in the middle of a message, where clients would ignore a status. After this
-/// error, they repeat their read.
+/// Returns the HTTP/2 error that aborts a response in the middle of a message, where clients would
+/// ignore a gRPC status. After this error, they retry their read.
 fn interrupted() -> h2::Error {
     h2::Reason::REFUSED_STREAM.into()
 }
 
-/// The message that [`frame`] has encoded.
+/// Strips the gRPC prefix from a message that [`encode_grpc_message`] has encoded.
 pub(crate) fn without_head(mut message: Bytes) -> Bytes {
     message.advance(HEAD_BYTES);
     message

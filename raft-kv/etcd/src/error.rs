@@ -1,4 +1,5 @@
-//! Errors. Clients of etcd compare their codes and texts, so both are etcd's.
+//! The gRPC errors of the etcd API, and conversions from the errors of the client library. etcd's
+//! clients compare codes and texts, so both match etcd's.
 
 use std::borrow::Cow;
 
@@ -9,7 +10,7 @@ use raft_kv_client::{
     WriteError, WriteRefusal,
 };
 
-/// The codes of gRPC that this API uses.
+/// The gRPC status codes that this API uses.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Code {
     Unknown = 2,
@@ -26,7 +27,7 @@ pub(crate) enum Code {
 }
 
 impl Code {
-    /// The status of a JSON answer with this error.
+    /// Returns the HTTP status of a JSON response with this code.
     pub(crate) fn http(self) -> StatusCode {
         match self {
             Self::Unknown | Self::DataLoss => StatusCode::INTERNAL_SERVER_ERROR,
@@ -43,12 +44,12 @@ impl Code {
     }
 }
 
-/// Why a request failed.
+/// A gRPC error status: the code and the message of a failed request.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Status {
     pub(crate) code: Code,
     pub(crate) text: Cow<'static, str>,
-    /// The problem, if a program may have advice for it.
+    /// The kind of problem, if the binary may have advice for it.
     pub(crate) kind: Option<&'static ProblemKind>,
 }
 
@@ -67,7 +68,7 @@ impl Status {
         self
     }
 
-    /// Adds the advice of the program to the text.
+    /// Appends the binary's advice for this kind of problem to the error text.
     pub(crate) fn advised(mut self, advisor: Advisor) -> Self {
         if let Some(advice) = self.kind.and_then(|kind| advisor.advice(kind)) {
             self.text = format!("{}; {advice}", self.text).into();
@@ -75,7 +76,7 @@ impl Status {
         self
     }
 
-    /// An invalid request, for which etcd has no text of its own.
+    /// Creates an `InvalidArgument` error for which etcd has no text of its own.
     pub(crate) fn invalid(why: impl std::fmt::Display) -> Self {
         Self {
             code: Code::InvalidArgument,
@@ -171,10 +172,10 @@ statuses! {
     LEADER_NOT_PROVIDED = Unknown "\"leader\" field must be provided";
 }
 
-/// An answer of the store that does not belong to the request.
+/// The error for a reply of the store whose type does not match the request.
 pub(crate) const UNEXPECTED: Status = TIMED_OUT;
 
-/// The error of a request that was not applied.
+/// Converts the failure of a request that was not applied to a gRPC status.
 fn not_applied(failure: Failure) -> Status {
     let has_answered = |error| {
         let state = EndpointState::Error(error);
@@ -183,7 +184,7 @@ fn not_applied(failure: Failure) -> Status {
     match failure.cause {
         Cause::Refused(error) => error.into(),
         Cause::Busy => TOO_MANY_REQUESTS,
-        // The other causes, such as the deadline, follow from these answers.
+        // Other causes, such as the deadline, only follow from these errors of the endpoints.
         _ if has_answered(RequestError::DiskFull) => NO_SPACE,
         _ if has_answered(RequestError::Busy) => TOO_MANY_REQUESTS,
         _ => NO_LEADER,
@@ -211,7 +212,7 @@ impl From<RequestError> for Status {
             RequestError::App(KvError::Forbidden(_)) => PERMISSION_DENIED,
             // etcd reports the same if it does not know whether the request was applied.
             RequestError::Unknown => TIMED_OUT,
-            // These errors are temporary, and clients of etcd try again after this one.
+            // The other errors are temporary, and etcd's clients retry after "no leader".
             _ => NO_LEADER,
         }
     }

@@ -1,4 +1,4 @@
-//! Lets many connections share a thread fairly.
+//! Fair scheduling of socket reads between connections and users, and limits on their connections.
 
 use std::collections::{BTreeMap, HashMap};
 use std::io::{self, IoSlice};
@@ -18,24 +18,25 @@ use crate::error::{Status, TOO_MANY_REQUESTS};
 use crate::lock;
 use crate::login::certified_user;
 
-/// The most bytes of a turn. They can be a hundred requests, and all other clients wait for them.
+/// The most bytes that a connection reads before it yields. They can be a hundred requests, and all
+/// other clients wait for them.
 ///
 /// HTTP/2 closes a connection on which thousands of small messages wait. A client may renew as many
-/// leases at once, so other tasks must take the messages in between.
+/// leases at once, so other tasks must consume the messages between reads.
 const READ_BYTES_MAX: usize = 4 << 10;
 /// Like [`READ_BYTES_MAX`], for an unauthenticated client. Requests can be as short as 13 bytes.
 const UNPROVEN_BYTES_MAX: usize = 1 << 10;
 
 type Turn = oneshot::Sender<()>;
 
-/// The connections of a user. Each of them holds this once.
+/// The connections of one user, which share a read queue. Each connection holds one reference.
 #[derive(Debug, Default)]
 struct Group {
     by_thread: Mutex<HashMap<ThreadId, Turns>>,
 }
 
 impl Group {
-    /// Must be called on the thread that serves the connection.
+    /// Queues a connection for its next read. Must be called on the thread that serves it.
     fn turn(&self) -> oneshot::Receiver<()> {
         let mut by_thread = lock(&self.by_thread);
         let turns = by_thread.entry(thread::current().id());
@@ -43,18 +44,19 @@ impl Group {
     }
 }
 
-/// The turns of a group's connections on one thread. While the thread runs all other tasks once,
-/// only one of them reads. Otherwise, a user could get more time with more connections.
+/// The queue in which a group's connections on one thread wait to read. Only one of them reads
+/// while the thread runs all other tasks once. Otherwise, a user could get more CPU time with more
+/// connections.
 #[derive(Debug)]
 struct Turns(mpsc::UnboundedSender<Turn>);
 
 impl Turns {
     fn new() -> Self {
-        // Each connection waits for one turn at a time, so this is bounded.
+        // Each connection waits for one read at a time, so the queue is bounded.
         let (turns, mut waiting) = mpsc::unbounded_channel::<Turn>();
         tokio::spawn(async move {
             while let Some(next) = waiting.recv().await {
-                // This fails if the connection has ended.
+                // Sending fails if the connection has closed.
                 let _ = next.send(());
                 yield_now().await;
             }
@@ -62,17 +64,16 @@ impl Turns {
         Self(turns)
     }
 
-    /// The next turn of a connection.
+    /// Queues a connection. The returned receiver completes when the connection may read.
     fn next(&self) -> oneshot::Receiver<()> {
         let (turn, next) = oneshot::channel();
-        // This fails only if the thread is ending.
+        // Sending fails only if the thread is shutting down.
         let _ = self.0.send(turn);
         next
     }
 }
 
-/// The open connections, in groups: one for each user, and one for all clients that have not proven
-/// who they are.
+/// The open connections, in groups: one for each user, and one for all unauthenticated clients.
 #[derive(Debug)]
 pub struct Groups {
     /// The slots for further connections.
@@ -81,7 +82,7 @@ pub struct Groups {
 }
 
 impl Groups {
-    /// All groups together may have this number of connections.
+    /// Creates an empty set of groups, with a limit on their total number of connections.
     pub fn new(connections_max: usize) -> Self {
         Self {
             capacity: Arc::new(Semaphore::new(connections_max)),
@@ -89,11 +90,11 @@ impl Groups {
         }
     }
 
-    /// Takes a slot for a new connection. None if the client must not have another one.
+    /// Takes a slot for a new connection. None if the node's limit or the user's share is reached.
     pub fn join(&self, security: &Security, is_proven: bool) -> Option<GroupSlot> {
         let slot = self.capacity.clone().try_acquire_owned().ok()?;
 
-        // Without TLS, there are no users, and no limit for each of them.
+        // Without TLS, there are no users, and so no per-user limit.
         let user = is_proven.then(|| {
             certified_user(security)
                 .map(|(name, _)| name)
@@ -107,7 +108,8 @@ impl Groups {
         }))))
     }
 
-    /// The group of a user, or that of clients without a proof. None if there is no limit.
+    /// Returns the group of a user, or for `None` the group of unauthenticated clients. None if the
+    /// user is exempt from limits. Fails if the user has used up its share of the connections.
     fn of(&self, user: Option<&str>) -> Result<Option<Arc<Group>>, Status> {
         if user.is_some_and(|user| !has_limited_share(user.as_bytes())) {
             return Ok(None);
@@ -121,7 +123,7 @@ impl Groups {
             let connections = Arc::strong_count(&group) - 1;
             let left = self.capacity.available_permits();
             let is_fair = |user: String| is_fair(user.as_bytes(), connections, left);
-            // The number of connections without a proof is limited elsewhere.
+            // The number of unauthenticated connections is limited elsewhere.
             if !user.is_none_or(is_fair) {
                 return Err(TOO_MANY_REQUESTS);
             }
@@ -141,15 +143,15 @@ pub struct GroupSlot(Arc<Mutex<Current>>);
 
 #[derive(Debug, Default)]
 struct Current {
-    /// None if the client has not proven who it is.
+    /// The user of the connection. None if the client is unauthenticated.
     user: Option<String>,
-    /// None if the turns of the connection depend on no other one.
+    /// The group whose read queue the connection uses. None if it shares no queue.
     group: Option<Arc<Group>>,
     _slot: Option<OwnedSemaphorePermit>,
 }
 
 impl GroupSlot {
-    /// The client has proven that it is this user.
+    /// Moves the connection to the group of `user`, as whom the client has authenticated.
     pub(crate) fn change(&self, user: &str, groups: &Groups) -> Result<(), Status> {
         let mut current = lock(&self.0);
         if current.user.as_deref() != Some(user) {
@@ -164,21 +166,21 @@ impl GroupSlot {
     }
 }
 
-/// A connection whose task lets others run after each read. Otherwise, a client that sends requests
-/// without a pause would keep the thread busy, because HTTP/2 reads on while there is data.
+/// A socket whose task yields after each read. Otherwise, a client that sends requests without a
+/// pause would keep the thread busy, because HTTP/2 reads on while there is data.
 pub struct FairIo<S> {
     stream: S,
     is_proven: Arc<AtomicBool>,
     group: GroupSlot,
-    /// Whether the task has read since others could run.
+    /// Whether the task has read from the socket since it last yielded.
     has_read: bool,
-    /// Ready when it is this connection's turn in its group.
+    /// Completes when the group's queue lets this connection read.
     turn: Option<oneshot::Receiver<()>>,
     written: Arc<AtomicU64>,
 }
 
 impl<S> FairIo<S> {
-    /// `is_proven` tells whether the client has proven who it is.
+    /// Wraps a socket. Reads are shorter while `is_authenticated` is false.
     pub fn new(stream: S, is_proven: Arc<AtomicBool>, group: GroupSlot) -> Self {
         Self {
             stream,
@@ -190,7 +192,7 @@ impl<S> FairIo<S> {
         }
     }
 
-    /// The number of bytes that the stream has taken.
+    /// Returns the counter of the bytes written to the socket.
     pub fn written(&self) -> Arc<AtomicU64> {
         self.written.clone()
     }
@@ -229,8 +231,8 @@ impl<S: AsyncBufRead + Unpin> AsyncRead for FairIo<S> {
     ) -> Poll<io::Result<()>> {
         let this = self.get_mut();
 
-        // Wait for a turn only when there is something to read. Otherwise, connections could save
-        // their turns, and then use them all at once.
+        // Join the queue only when there is something to read. Otherwise, connections could save up
+        // their permits, and then use them all at once.
         match Pin::new(&mut this.stream).poll_fill_buf(cx)? {
             Poll::Ready([]) => return Poll::Ready(Ok(())),
             Poll::Ready(_) => {}
@@ -367,7 +369,7 @@ mod tests {
             open.push(connection);
         }
         assert_eq!(open.len(), 4);
-        // It does not help to prove it later.
+        // Authenticating after connecting does not bypass the user's limit.
         let late = groups.join(&Security::default(), false).unwrap();
         late.change("eve", &groups).unwrap_err();
         late.change("web", &groups).unwrap();

@@ -1,4 +1,4 @@
-//! The JSON form of the API: paths, requests and answers.
+//! The JSON gateway: maps its paths to gRPC methods, and converts requests and responses.
 
 use std::sync::LazyLock;
 
@@ -11,7 +11,7 @@ use crate::error::Status;
 use crate::json_request::Object;
 use crate::json_response::Document;
 
-/// Describes all messages and methods.
+/// The protobuf descriptors of all messages and methods.
 static DESCRIPTORS: LazyLock<DescriptorPool> = LazyLock::new(|| {
     let descriptors = include_bytes!("proto/descriptors.bin");
     DescriptorPool::decode(&descriptors[..]).expect("the generated descriptors are valid")
@@ -19,7 +19,7 @@ static DESCRIPTORS: LazyLock<DescriptorPool> = LazyLock::new(|| {
 
 /// The gRPC method for a JSON path. None if there is no such path.
 pub(crate) fn method_name(path: &str) -> Option<&'static str> {
-    // The second path is that of etcd 3.3.
+    // etcd 3.3 uses the prefix `/v3beta/`.
     let path = path
         .strip_prefix("/v3/")
         .or_else(|| path.strip_prefix("/v3beta/"))?;
@@ -77,14 +77,14 @@ pub(crate) fn method_name(path: &str) -> Option<&'static str> {
     })
 }
 
-/// Describes a gRPC method, such as `etcdserverpb.KV/Range`.
+/// Returns the descriptor of a gRPC method, such as `etcdserverpb.KV/Range`.
 pub(crate) fn method(name: &str) -> Option<MethodDescriptor> {
     let (service, name) = name.split_once('/')?;
     let service = DESCRIPTORS.get_service_by_name(service)?;
     service.methods().find(|method| method.name() == name)
 }
 
-/// The end of the first document. None if more of it has to arrive.
+/// Returns the offset at which the first JSON document ends. None if it has not fully arrived.
 pub(crate) fn first_document(received: &[u8], is_ended: bool) -> Result<Option<usize>, Status> {
     let mut documents = Deserializer::from_slice(received).into_iter::<IgnoredAny>();
     match documents.next() {
@@ -96,8 +96,8 @@ pub(crate) fn first_document(received: &[u8], is_ended: bool) -> Result<Option<u
     }
 }
 
-/// Encodes the first document as the request of a method. Without a document, all fields have their
-/// default.
+/// Encodes the first JSON document as the protobuf request of a method. Without a document, all
+/// fields have their default.
 pub(crate) fn to_protobuf(
     method: Option<&MethodDescriptor>,
     document: &[u8],
@@ -120,13 +120,14 @@ pub(crate) fn to_protobuf(
     Ok(out.into())
 }
 
-/// The answer of a method as a document. Methods without a description have no answers.
+/// Converts the protobuf response of a method to a JSON document. An unsupported method has no
+/// descriptor, and yields an empty document.
 pub(crate) fn answer(method: Option<&MethodDescriptor>, message: Bytes) -> Document {
     let document = method.map(|method| Document::new(method.output(), message));
     document.unwrap_or_default()
 }
 
-/// A message of a stream.
+/// Encodes a message of a stream as one line of JSON: `{"result":...}`.
 pub(crate) fn result(method: Option<&MethodDescriptor>, message: Bytes) -> Bytes {
     let mut line = b"{\"result\":".to_vec();
     answer(method, message).write(&mut line, usize::MAX);
@@ -134,14 +135,14 @@ pub(crate) fn result(method: Option<&MethodDescriptor>, message: Bytes) -> Bytes
     line.into()
 }
 
-/// The answer to a request that failed.
+/// Encodes the JSON response to a failed request.
 pub(crate) fn error(error: &Status) -> Bytes {
     let Status { code, text, .. } = error;
     let document = json!({ "error": text, "code": *code as u16, "message": text });
     document.to_string().into()
 }
 
-/// The last message of a stream that failed.
+/// Encodes the last JSON line of a failed stream.
 pub(crate) fn stream_error(error: &Status) -> Bytes {
     let Status { code, text, .. } = error;
     let http = code.http();
@@ -241,7 +242,7 @@ mod tests {
         }
     }
 
-    /// The length of the parts does not matter, so each answer can be made in parts.
+    /// The chunk size does not change the JSON, so every response can be written in chunks.
     #[test]
     fn a_message_becomes_a_document() {
         let range = method("etcdserverpb.KV/Range");

@@ -1,5 +1,5 @@
-//! Encodes JSON documents as messages, without a tree of the document in memory. So a request needs
-//! memory in proportion to its length, whatever it contains.
+//! Converts JSON requests to protobuf messages, without building a tree of the document. So a
+//! request needs memory in proportion to its length, whatever it contains.
 
 use std::fmt;
 
@@ -10,17 +10,17 @@ use serde::de::{
     DeserializeSeed, Deserializer, Error, Expected, IgnoredAny, MapAccess, SeqAccess, Visitor,
 };
 
-/// The bytes of the length of an inner message, which is known only after its content. This is
-/// enough for 256 MiB.
+/// The bytes reserved for the length of a nested message, which is known only after its content.
+/// They are enough for 256 MiB.
 const LENGTH_BYTES: usize = 4;
 
-/// A JSON object that becomes a message.
+/// A serde visitor that encodes a JSON object as a protobuf message.
 pub(crate) struct Object<'a> {
     pub(crate) message: &'a MessageDescriptor,
     pub(crate) out: &'a mut Vec<u8>,
 }
 
-/// The value of a field.
+/// A serde visitor that encodes a JSON value as a protobuf field.
 struct FieldValue<'a> {
     number: u32,
     kind: &'a Kind,
@@ -28,6 +28,7 @@ struct FieldValue<'a> {
     out: &'a mut Vec<u8>,
 }
 
+/// The shape that the JSON value of a field must have.
 #[derive(Clone, Copy, PartialEq)]
 enum Form {
     /// A value, or null for the default.
@@ -37,7 +38,8 @@ enum Form {
     Element,
 }
 
-/// The name of a field. Newer clients may send some that this API does not have.
+/// A serde visitor that looks up a field by name. Newer clients may send fields that this API
+/// lacks.
 struct FieldName<'a>(&'a MessageDescriptor);
 
 /// Decodes Base64 without padding, or with the alphabet for URLs. Some clients send these.
@@ -229,7 +231,7 @@ impl<'de> Visitor<'de> for FieldValue<'_> {
                 Some(value) => self.integer(value.number().into()),
                 None => self.wrong(),
             },
-            // Numbers of 64 bits are text in the JSON form of protobuf.
+            // The JSON mapping of protobuf has 64-bit integers as strings.
             _ => match text.parse::<i128>() {
                 Ok(value) => self.integer(value),
                 Err(_) => self.wrong(),
@@ -262,12 +264,12 @@ impl<'de> Visitor<'de> for FieldValue<'_> {
 
         let out = self.out;
         encode_key(self.number, WireType::LengthDelimited, out);
-        // The length is known only at the end, so leave room for it.
+        // The length is known only at the end, so reserve bytes for it.
         let start = out.len() + LENGTH_BYTES;
         out.resize(start, 0);
         Object { message, out }.visit_map(fields)?;
 
-        // A number may have more bytes than it needs, if all except the last one have the high bit.
+        // A varint may have more bytes than it needs, if all except the last have the high bit.
         let length = out.len() - start;
         let bytes = out.iter_mut().skip(start - LENGTH_BYTES).take(LENGTH_BYTES);
         for (position, byte) in bytes.enumerate() {

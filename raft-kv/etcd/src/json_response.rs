@@ -1,5 +1,5 @@
-//! Writes messages as JSON documents, part by part. So a large answer needs no memory for all of
-//! its JSON, and other connections get their turn between the parts.
+//! Writes protobuf responses as JSON documents, chunk by chunk. So a large response needs no memory
+//! for all of its JSON, and other connections can run between the chunks.
 
 use std::io::Write;
 
@@ -8,19 +8,20 @@ use bytes::{Buf, Bytes};
 use prost::encoding::{decode_key, decode_varint};
 use prost_reflect::{FieldDescriptor, Kind, MessageDescriptor};
 
-/// A message that this program has encoded, and that becomes a JSON object.
+/// Incrementally writes a protobuf message, which this process has encoded, as a JSON object.
 #[derive(Default)]
 pub(crate) struct Document {
-    /// What is not written yet: the message, and the inner ones that have begun.
+    /// The stack of unfinished messages: the outer one, and the nested ones that have begun.
     open: Vec<Open>,
     /// Whether further fields of the message will be added.
     is_continued: bool,
 }
 
+/// A protobuf message whose JSON object is not yet closed.
 struct Open {
     kind: MessageDescriptor,
     left: Bytes,
-    /// The field before.
+    /// The field that was written last.
     last: Option<FieldDescriptor>,
 }
 
@@ -48,7 +49,7 @@ impl Document {
         self.is_continued && matches!(&*self.open, [message] if message.left.is_empty())
     }
 
-    /// Continues the message with whole fields, or ends it.
+    /// Supplies the next whole fields of the message. `None` ends the message.
     pub(crate) fn add_fields(&mut self, fields: Option<Bytes>) {
         self.is_continued = fields.is_some();
         if let Some(message) = self.open.first_mut() {
@@ -56,11 +57,11 @@ impl Document {
         }
     }
 
-    /// Writes the next fields, until `out` has this length or there are no more.
+    /// Writes the next fields, until `out` has `length` bytes or no field is left.
     pub(crate) fn write(&mut self, out: &mut Vec<u8>, length: usize) {
         while out.len() < length && !self.is_complete() && !self.needs_fields() {
             if self.write_next(out).is_none() {
-                // This cannot happen, because this program has encoded the message.
+                // Decoding cannot fail, because this process has encoded the message.
                 self.open.clear();
             }
         }
@@ -85,7 +86,7 @@ impl Document {
                 (_, true) => b"]}",
                 (_, false) => b"}",
             });
-            drop(self.open.pop());
+            self.open.pop();
             return Some(());
         }
 
@@ -108,7 +109,7 @@ impl Document {
         }
 
         let kind = open.last.as_ref()?.kind();
-        // For fields with a length, this is the length.
+        // For length-delimited fields, the varint is the length.
         let value = decode_varint(&mut open.left).ok()?;
         let mut text = || {
             let length = usize::try_from(value).ok()?;
@@ -127,12 +128,12 @@ impl Document {
                 let name = names.get_value(i32::try_from(value).ok()?)?;
                 write!(out, "\"{}\"", name.name()).ok()?;
             }
-            // The JSON form of protobuf has numbers of 64 bits as text, because JavaScript rounds
-            // them.
+            // The JSON mapping of protobuf has 64-bit integers as strings, because JavaScript
+            // rounds them.
             Kind::Int64 => write!(out, "\"{}\"", value.cast_signed()).ok()?,
             Kind::Uint64 => write!(out, "\"{value}\"").ok()?,
             Kind::Uint32 => write!(out, "{value}").ok()?,
-            // The API has no other kinds.
+            // The API has no fields of other types.
             _ => return None,
         }
         Some(())

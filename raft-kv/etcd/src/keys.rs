@@ -1,4 +1,5 @@
-//! Writes and compactions, and the translation of ranges and key-values.
+//! The `Put`, `DeleteRange` and `Compact` methods, and conversions between etcd's key ranges and
+//! key-values and those of the store.
 
 use bytes::Bytes;
 use raft_kv_api::{
@@ -16,18 +17,19 @@ use crate::proto::etcdserverpb::{
     KeyValue as PbKeyValue, PutRequest, PutResponse, RangeRequest, RangeResponse, ResponseHeader,
 };
 
-/// The keys that a request is about.
+/// Converts etcd's `key` and `range_end` to a key range of the store.
 pub(crate) fn key_range(key: Bytes, range_end: Bytes) -> Result<KeyRange, Status> {
     Ok(match &*range_end {
         _ if key.is_empty() => return Err(KEY_NOT_PROVIDED),
         [] => KeyRange::Key(key),
-        // The first possible key is a zero byte too, so this also reads all keys.
+        // A zero byte means no upper bound. It is also the first possible key, so it can select all
+        // keys.
         [0] => KeyRange::Range(key, None),
         _ => KeyRange::Range(key, Some(range_end)),
     })
 }
 
-/// A negative number means 0, which is the default.
+/// Converts a number of a request to `u64`. A negative number becomes 0, which is the default.
 pub(crate) fn at_least_0(number: i64) -> u64 {
     u64::try_from(number).unwrap_or_default()
 }
@@ -78,12 +80,12 @@ pub(crate) fn range_response(header: Option<ResponseHeader>, found: QueryReply) 
     }
 }
 
-/// Checks a put and translates it.
+/// Validates a `PutRequest`, and converts it to the store's command.
 pub(crate) fn put_command(request: PutRequest) -> Result<Put, Status> {
     if request.key.is_empty() {
         return Err(KEY_NOT_PROVIDED);
     }
-    // As in etcd. The value or the lease would be ignored.
+    // As in etcd, reject a value or a lease that would be ignored.
     if request.ignore_value && !request.value.is_empty() {
         return Err(VALUE_PROVIDED);
     }
@@ -112,7 +114,7 @@ pub(crate) async fn put(call: Call, request: PutRequest) -> Result<PutResponse, 
     })
 }
 
-/// Checks a deletion and translates it.
+/// Validates a `DeleteRangeRequest`, and converts it to the store's command.
 pub(crate) fn delete_command(request: DeleteRangeRequest) -> Result<Delete, Status> {
     Ok(Delete {
         keys: key_range(request.key, request.range_end)?,

@@ -1,4 +1,4 @@
-//! Leases. Only requests keep them alive.
+//! The Lease service. The front end renews a lease only when a client asks for it.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -29,18 +29,18 @@ use crate::{Call, Replies, Requests, lock};
 
 /// The shortest time to live in etcd, in seconds.
 const TTL_MIN: i64 = 2;
-/// A round starts at once when it has this number of renewals.
+/// The number of renewals at which a round starts without further delay.
 const ROUND_RENEWALS: usize = 64;
-/// How much each concurrent renewal adds to the time between two rounds. If renewals arrive faster
-/// than this, the rounds grow. Otherwise they shrink.
+/// How much each concurrent renewal adds to the time between two rounds. If renewals arrive at
+/// shorter intervals than this, the rounds grow. Otherwise they shrink.
 const INTERVAL_PER_RENEWAL: Duration = Duration::from_millis(1);
-/// The longest that a renewal waits for its round. It limits a client that renews its leases one
-/// after the other, beside other clients.
+/// The longest that a renewal waits for its round. It limits the throughput of a client that renews
+/// its leases one after the other, while other clients renew too.
 const INTERVAL_MAX: Duration = Duration::from_millis(4);
-/// The memory of a key in an answer, in addition to its bytes.
+/// The memory overhead of each key in a `LeaseTimeToLive` response.
 const KEY_OVERHEAD_BYTES: usize = 64;
 
-/// Grants a lease with this time to live, in seconds. With `id` 0, it gets a random one.
+/// Grants a lease with this time to live, in seconds. With `id` 0, the lease gets a random id.
 pub(crate) async fn grant_lease(
     call: &Call,
     ttl: i64,
@@ -93,8 +93,8 @@ pub(crate) async fn revoke(
     Ok(LeaseRevokeResponse { header })
 }
 
-/// Renews leases. Some clients renew thousands at the same moment, so one must not wait for the
-/// other.
+/// Serves a `LeaseKeepAlive` stream. Some clients renew thousands of leases at the same moment, so
+/// renewals are pipelined.
 pub(crate) async fn keep_alive(
     call: Call,
     requests: Requests,
@@ -105,7 +105,7 @@ pub(crate) async fn keep_alive(
     let mut renewals = Pipeline::new(&call, requests, start);
 
     let end = loop {
-        // The answers that are ready are sent together.
+        // The responses that are ready are sent together.
         let next = match poll_immediate(renewals.next()).await {
             Some(next) => next,
             None => {
@@ -125,24 +125,24 @@ pub(crate) async fn keep_alive(
     end
 }
 
-/// Decides when the renewals of all streams of a node go to the leader. Those that go together
-/// share the round of heartbeats that confirms its leadership.
+/// Batches the lease renewals of all streams of a node into rounds. The renewals of a round go to
+/// the leader together, and share the heartbeats that confirm its leadership.
 ///
 /// The time between two rounds grows with the number of concurrent renewals. Their rate would not
-/// show a crowd, because one client that waits for each response can renew just as often.
+/// show concurrency, because one client that waits for each response can renew just as often.
 ///
-/// A renewal is only delayed. So its round still begins after its request.
+/// A renewal is only ever delayed, so its round still begins after its request has arrived.
 #[derive(Default)]
 pub(crate) struct RenewalRounds {
     newest: Mutex<Round>,
     is_full: Notify,
-    /// Each renewal in progress holds a clone.
+    /// Counts the renewals in progress: each of them holds a clone.
     in_progress: Arc<()>,
 }
 
 #[derive(Default)]
 struct Round {
-    /// When it starts, which may be in the future.
+    /// When the round starts, which may be in the future.
     start: Option<Instant>,
     renewals: usize,
 }
@@ -161,8 +161,8 @@ impl RenewalRounds {
         in_progress
     }
 
-    /// Returns when the round of a renewal starts that arrives now, while `others` are in progress.
-    /// None if it starts at once.
+    /// Adds a renewal to a round, while `others` renewals are in progress. Returns when the round
+    /// starts, or None if it starts at once.
     fn join(&self, now: Instant, others: usize) -> Option<Instant> {
         let mut newest = lock(&self.newest);
         if newest.start.is_none_or(|start| start <= now) {
@@ -186,7 +186,8 @@ impl RenewalRounds {
     }
 }
 
-/// Renews a lease. A time to live of 0 says that it is gone, so this needs an answer of the store.
+/// Renews one lease. If the lease is gone, the response has a time to live of 0, and its header
+/// needs a separate read of the store.
 async fn renew(call: &Call, id: i64) -> Result<LeaseKeepAliveResponse, Status> {
     let lease = id.cast_unsigned();
     let _in_progress = call.front_end.renewal_rounds.wait().await;
@@ -226,7 +227,7 @@ pub(crate) async fn time_to_live(
         let mut answer = LeaseTimeToLiveResponse {
             header: call.header(&header, header.revision),
             id: request.id,
-            // This is how etcd reports that there is no such lease.
+            // With a time to live of -1, etcd reports that there is no such lease.
             ttl: -1,
             ..LeaseTimeToLiveResponse::default()
         };
@@ -255,10 +256,11 @@ pub(crate) async fn time_to_live(
             return Ok(answer);
         }
 
-        // The keys stay in memory during the next round trip. Waiting for more memory while
-        // holding some could block the requests of a connection for ever.
+        // The keys stay in memory during the next round trip. Waiting for more memory while holding
+        // some could block the requests of a connection for ever.
         drop(memory.take());
-        // Not from the budget for replies, where this request may hold a reservation already.
+        // Use the budget for requests, because this call may already hold a reservation from the
+        // budget for replies.
         let account = call.account(&call.connection.accounts.requests);
         memory = Some(account.try_take(bytes).ok_or(TOO_MANY_REQUESTS)?);
     }

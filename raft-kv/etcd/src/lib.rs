@@ -1,17 +1,18 @@
 //! The etcd v3 API, over gRPC and JSON. This crate is internal: use `raft-kv` with the feature
 //! `etcd`.
 //!
-//! The front end of a node translates requests for the client library, with a client for each user.
-//! It adds no rules about consistency. Besides those clients, it only keeps open streams, and the
-//! highest term and revision that it has sent. So every node can answer every request.
+//! The front end of a node translates etcd requests into calls of the client library, with one
+//! client for each user. It adds no consistency rules. Besides those clients, it only keeps open
+//! streams, and the highest term and revision that it has sent. So every node can serve every
+//! request.
 //!
-//! A request takes this path: `requests` takes its messages from the HTTP request, `methods`
-//! calls the function for its method, and `body` encodes the answer. JSON requests are
-//! first encoded as gRPC messages, so there is one path for both. `batches` runs all requests of a
-//! connection on one task, and `memory` limits what they may hold.
+//! A request takes this path: `request_body` extracts its messages from the HTTP request, `methods`
+//! calls the handler of its gRPC method, and `response_body` encodes the response. JSON requests
+//! are first encoded as gRPC messages, so there is one path for both. `request_batches` runs all
+//! requests of a connection on one task, and `memory_budgets` limits their memory.
 //!
-//! Each request allocates and copies its future. So the common ones must have small futures, and
-//! their rare branches are in boxes.
+//! Each request allocates and copies its future. So the handlers of common requests must have small
+//! futures, and they box their rare branches.
 
 mod batches;
 mod body;
@@ -75,7 +76,7 @@ use memory::{Accounts, Memory, REQUEST_BYTES, STREAM_BYTES};
 use proto::etcdserverpb::ResponseHeader;
 use range::Source;
 use requests::Requests;
-use stream::{Replies, spawn_stream, stream};
+use stream::{Replies, spawn_stream};
 
 pub use batches::{Arrivals, Batches, Buffered};
 pub use body::{Body, HEAD_BYTES, frame};
@@ -89,76 +90,78 @@ pub use users::key_grant;
 #[doc = include_str!("../README.md")]
 struct Readme;
 
-/// The release of etcd whose requests this API answers.
+/// The etcd release whose API this crate implements and reports to clients.
 const VERSION: &str = "3.7.0";
-/// The most bytes of a connection's large requests that are carried out at the same time. So the
-/// writes of others do not wait for all of them.
+/// The maximum total size of the large requests that one connection executes concurrently. The
+/// limit keeps the writes of other connections from queueing behind all of them.
 const LARGE_REQUESTS_BYTES: usize = 4 << 20;
-/// The most reads that collect an answer from several replies of the store at the same time.
+/// The maximum number of concurrent reads that assemble a response from several pages.
 const LARGE_READS_MAX: usize = 4;
-/// This method gives a client its token, so it needs none.
+/// The gRPC method that issues a token, and therefore requires none.
 const AUTHENTICATE: &str = "etcdserverpb.Auth/Authenticate";
-/// This method tells a client whether it needs a token, so it works without one.
+/// The gRPC method that tells a client whether it needs a token, and therefore requires none.
 const AUTH_STATUS: &str = "etcdserverpb.Auth/AuthStatus";
 /// The time limit of a request without the header `grpc-timeout`.
 const TIMEOUT: Duration = Duration::from_secs(5);
-/// How long a refusal waits until the request has arrived.
+/// How long the front end waits for the body of a rejected request before it responds.
 const ARRIVAL_MAX: Duration = Duration::from_secs(1);
-/// A stream whose client asks for a leader ends after this time without one.
+/// How long a stream survives without a leader, if its client requires one (`hasleader`).
 const WITHOUT_LEADER_MAX: Duration = Duration::from_secs(3);
-/// The pause before a stream repeats a read that the cluster could not answer.
+/// The pause before a stream retries a read that failed because the cluster was unavailable.
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
 
-/// The messages that a method will answer.
+/// The future of a method's handler, which yields the encoded response messages or a gRPC error.
 type Answer = Pin<Box<dyn Future<Output = Result<Messages, Status>> + Send>>;
 
-/// Waits until a request that is refused has arrived. Some clients ignore an answer that arrives
-/// while they are sending.
+/// Reads and discards the body of a rejected request. Some clients ignore a response that arrives
+/// while they are still sending.
 async fn discard(request: &mut Incoming) {
     let arrival = async { while let Some(Ok(_)) = request.frame().await {} };
-    // The request of a stream may never end.
+    // The body of a streaming request may never end.
     let _ = timeout(ARRIVAL_MAX, arrival).await;
 }
 
-/// Answers a request without looking at its messages.
+/// Sends `response` without decoding the messages of the request.
 async fn at_once(answer: Response<Body>, head: Parts, mut request: Incoming) -> Response<Body> {
-    // Other clients send the messages only if they are asked to.
+    // A client that sent `Expect` sends the body only if it is asked to.
     if !head.headers.contains_key(header::EXPECT) {
         discard(&mut request).await;
     }
 
-    // A stranger could leave this answer unread, and fill the window of its connection meanwhile.
+    // Do not keep the request: an unauthenticated client could leave this response unread, and fill
+    // the flow-control window of its connection meanwhile.
     if head.version == Version::HTTP_2 && !answer.body().is_end_stream() {
         return answer;
     }
     answer.map(|body| body.after(request))
 }
 
-/// Lets the node free the space of everything that is compacted at a log index. It answers whether
-/// that has succeeded.
+/// A callback that makes the node free the disk space of all history that is compacted as of a log
+/// index. The node reports on the channel whether it has succeeded.
 pub type Defragment = Box<dyn Fn(u64, oneshot::Sender<bool>) + Send + Sync>;
 
-/// Answers etcd's clients at one node.
+/// Serves the etcd v3 API at one node, by translating requests into calls of the client library.
 pub struct FrontEnd {
-    /// The first endpoint of each client is the node itself.
+    /// The library clients of the node and of its users. Their first endpoint is this node.
     clients: Clients,
     node: u64,
     defragment: Defragment,
-    /// The highest term that was sent. Patroni leaves a node whose term goes down.
+    /// The highest term sent in a response header. Patroni leaves a node whose term decreases.
     term: AtomicU64,
-    /// The highest revision that was sent. A new watch gets no event up to it.
+    /// The highest revision sent in a response header. A new watch gets no event up to it.
     revision: AtomicU64,
     large_reads: Semaphore,
     renewal_rounds: lease::RenewalRounds,
     sharing_watches: Arc<Semaphore>,
     passwords: password::Passwords,
-    /// This node knows all changes of users from before this time. Held while it learns more.
+    /// This node has applied all changes of users from before this time. Locked while it catches
+    /// up.
     users_learned_at: tokio::sync::Mutex<Option<Instant>>,
-    /// Held during a change of users or roles, so that concurrent changes do not undo each other's
-    /// attempts.
+    /// Held during a change of users or roles, so that concurrent changes do not force each other
+    /// to retry.
     changing_users: tokio::sync::Mutex<()>,
     groups: Arc<Groups>,
-    /// How often a watch without events reports its progress, if its client wants that.
+    /// How often an idle watch sends a progress notification, if its client asked for them.
     progress_interval: Duration,
     started: Instant,
     advisor: Advisor,
@@ -167,9 +170,9 @@ pub struct FrontEnd {
     draining: tokio::sync::watch::Sender<bool>,
 }
 
-/// Tells a front end about the state of its node.
+/// The channels through which a [`FrontEnd`] observes the state of its node.
 pub struct NodeSignals {
-    /// Whether the node shows its own state.
+    /// Whether the node serves stale reads and streams from its local state.
     pub readability: tokio::sync::watch::Receiver<Readability>,
     /// Whether the node knows a leader.
     pub knows_leader: tokio::sync::watch::Receiver<bool>,
@@ -177,35 +180,36 @@ pub struct NodeSignals {
     pub draining: tokio::sync::watch::Sender<bool>,
 }
 
-/// Ends when the node stops.
+/// A signal that fires when the node stops.
 pub type Closing = tokio::sync::watch::Receiver<()>;
 
-/// What the requests of one connection have in common.
+/// The state that all requests of one client connection share.
 pub struct ClientConnection {
-    /// Whether it uses TLS, and the certificate of the client.
+    /// Whether the connection uses TLS, and the client certificate.
     pub security: Security,
     /// The address of the client, if it is known.
     pub remote: Option<IpAddr>,
     closing: Closing,
     accounts: Accounts,
-    /// One permit for each of [`LARGE_REQUESTS_BYTES`].
+    /// Limits the large requests in progress: one permit per byte of [`LARGE_REQUESTS_BYTES_MAX`].
     large_requests: Semaphore,
-    /// Held by the only large read of this connection that is in the node's queue. So connections
-    /// take turns.
+    /// Held by the connection's only large read that waits in the node's queue, so that connections
+    /// are queued fairly.
     next_large_read: tokio::sync::Mutex<()>,
-    /// One permit for each of [`pipeline::RUNNING_MAX`].
+    /// The slots for pipelined requests of all streams, [`stream_pipeline::IN_FLIGHT_MAX`] in
+    /// total.
     stream_messages: Arc<Semaphore>,
-    /// The user of the certificate.
+    /// The user of the client certificate, computed on first use.
     user: OnceLock<Option<(String, Caller)>>,
-    /// Whether the client has proven who it is, in the last request that needed a proof.
+    /// Whether the client was authenticated in the last request that required authentication.
     is_proven: Arc<AtomicBool>,
     group: GroupSlot,
-    /// The number of requests while it had not.
+    /// The number of requests that the client has sent while it was unauthenticated.
     unproven: tokio::sync::watch::Sender<usize>,
 }
 
 impl ClientConnection {
-    /// `is_proven` tells whether the client has proven who it is. It is updated, like the `group`.
+    /// Creates the state of a new connection. Later requests update `is_authenticated` and `group`.
     pub fn new(
         security: Security,
         closing: Closing,
@@ -228,65 +232,68 @@ impl ClientConnection {
         }
     }
 
-    /// Counts a request, if it comes from somebody who has not proven who it is.
+    /// Counts a new request if the client is not authenticated.
     pub fn begin_request(&self) {
         if !self.is_proven.load(Ordering::Relaxed) {
             self.unproven.send_modify(|count| *count += 1);
         }
     }
 
-    /// Waits until there were this many such requests.
+    /// Waits until the client has sent `count` unauthenticated requests.
     pub async fn sends_unproven(&self, count: usize) {
         let mut unproven = self.unproven.subscribe();
-        // This cannot fail, because the sender lives as long.
+        // Waiting cannot fail, because `self` owns the sender.
         let _ = unproven.wait_for(|now| *now >= count).await;
     }
 
-    /// Takes the memory of an open request that anybody may send. None if there is none.
+    /// Reserves the memory for an open request that needs no authentication. None if the budget is
+    /// exhausted.
     pub fn open_request(&self) -> Option<Permit> {
         let account = self.accounts.requests.of_user(STRANGERS);
         account.try_take(REQUEST_BYTES)
     }
 
     /// Waits until the client has stopped reading a large message. `written` is from
-    /// [`FairIo::written`].
+    /// [`FairIo::written_bytes`].
     pub async fn stalls(&self, written: &AtomicU64) {
         self.accounts.unread.stalls(written).await;
     }
 
-    /// The user of the client's certificate.
+    /// Returns the name and the identity of the user in the client certificate.
     fn certified(&self) -> Option<&(String, Caller)> {
         let user = || login::certified_user(&self.security);
         self.user.get_or_init(user).as_ref()
     }
 }
 
-/// A request that may be sent. Its messages are not read yet.
+/// A request that has passed authentication and admission control. Its body is not read yet.
 struct Admitted<'a> {
     method: &'a str,
     format: Format,
     call: Call,
-    /// What the open request takes.
+    /// The memory reserved for the open request.
     memory: Permit,
 }
 
-/// What a method needs to know about its request.
+/// The context of one gRPC call: its sender, its connection and its deadline.
 #[derive(Clone)]
 struct Call {
     front_end: Arc<FrontEnd>,
     connection: Arc<ClientConnection>,
     agent: Arc<Agent>,
-    /// Acts for the sender. Its requests end in time.
+    /// The library client that acts for the sender. Its requests time out at the effective
+    /// deadline.
     client: Client,
+    /// The caller's deadline, or else the end of the default timeout.
     ends: Instant,
-    /// When the caller stops waiting, if it has said so.
+    /// The caller's deadline from the header `grpc-timeout`, if there is one.
     deadline: Option<Instant>,
     /// Whether the caller prefers an error to waiting for a leader.
     needs_leader: bool,
 }
 
 impl FrontEnd {
-    /// The front end of a node. None if it cannot connect.
+    /// Creates the front end of a node. None if no library client can be created for the node.
     pub fn new(
         node: u64,
         login: Login,
@@ -317,7 +324,7 @@ impl FrontEnd {
         })
     }
 
-    /// Lets a program add its advice to the errors for which etcd has no text.
+    /// Sets the advisor with which a binary adds hints to errors for which etcd has no text.
     #[must_use]
     pub fn with_advisor(self, advisor: Advisor) -> Self {
         Self { advisor, ..self }
@@ -329,8 +336,8 @@ impl FrontEnd {
         is_grpc(request.headers()) || path.starts_with("/v3") || path == "/version"
     }
 
-    /// Answers a request. Its head decides whether it may be sent at all. If not, its messages are
-    /// thrown away, so that a flood of requests does little harm.
+    /// Serves an HTTP request for the etcd API. The headers alone decide whether it is admitted.
+    /// The body of a rejected request is discarded, so that a flood of requests does little harm.
     pub fn answer(
         self: Arc<Self>,
         request: Request<Incoming>,
@@ -351,7 +358,7 @@ impl FrontEnd {
         let account = memory.account().clone();
         let mut requests = Requests::new(body, format.clone(), account, call.agent.clone());
         requests.may_stay_open = methods::may_stay_open(method);
-        // Anyone may send these requests, so they must not take much memory.
+        // These methods need no authentication, so their requests must not take much memory.
         if method == AUTHENTICATE || method == AUTH_STATUS {
             requests.only_small();
         }
@@ -361,7 +368,7 @@ impl FrontEnd {
         Either::Right(async move {
             format.response(match answer.await {
                 Ok(answer) => Ok((answer, memory)),
-                // This node has accepted the sender's certificate, and the leader disagrees. So this
+                // This node has accepted the sender's certificate, but the leader has not. So this
                 // node has missed a change, such as its own removal from a cluster of 0.2.0.
                 Err(error) if error == INVALID_TOKEN && !has_token => Err(CATCHING_UP),
                 Err(error) => Err(error.advised(advisor)),
@@ -369,8 +376,8 @@ impl FrontEnd {
         })
     }
 
-    /// Checks the head of a request. The error is the answer to a request whose messages do not
-    /// matter.
+    /// Validates the head of an HTTP request, and admits the request. The error is the complete
+    /// response to a request that is rejected, or that needs no body, such as `/version`.
     #[expect(
         clippy::result_large_err,
         reason = "it is built once for each refused request"
@@ -383,8 +390,8 @@ impl FrontEnd {
         let path = head.uri.path();
         let headers = &head.headers;
 
-        // Browsers add these headers to every POST of a page, and other programs do not. Refusing
-        // them keeps web pages from writing to a local store.
+        // Browsers add these headers to every POST of a web page, and other clients do not.
+        // Rejecting them keeps web pages from writing to a local store.
         let from = headers.get("sec-fetch-site");
         if headers.contains_key(header::ORIGIN) || from.is_some_and(|from| from != "none") {
             let why = "requests of web pages are refused";
@@ -398,7 +405,8 @@ impl FrontEnd {
         }
 
         let is_grpc = is_grpc(headers);
-        // Some clients of gRPC name another endpoint here. Browsers cannot use gRPC.
+        // Skip the host check for gRPC: some clients name another endpoint as the host, and
+        // browsers cannot use gRPC.
         if !(is_grpc && head.version == Version::HTTP_2) {
             let knows_host = &self.clients.login().knows_host;
             let refused = |why| plain(StatusCode::MISDIRECTED_REQUEST, why);
@@ -426,7 +434,7 @@ impl FrontEnd {
         }
     }
 
-    /// Identifies the sender of a request, and takes the memory for the open request.
+    /// Authenticates the sender of a request, and reserves the memory for the open request.
     fn admit(
         self: Arc<Self>,
         method: &str,
@@ -450,7 +458,8 @@ impl FrontEnd {
         Ok((call, memory))
     }
 
-    /// The sender of a request. None if it is a stranger, and anybody may send the request.
+    /// Authenticates the sender of a request. None if the client is unauthenticated, and the method
+    /// allows that.
     fn sender(
         &self,
         method: &str,
@@ -473,7 +482,7 @@ impl FrontEnd {
         }
     }
 
-    /// Decides who sends a request. A token moves the connection to the group of its user.
+    /// Identifies the sender of a request. A token moves the connection to the group of its user.
     fn identify(
         &self,
         headers: &HeaderMap,
@@ -502,15 +511,16 @@ impl FrontEnd {
             agent,
             connection: connection.clone(),
             ends,
-            // Unlike `ends`, this has no default. Without a deadline of the caller, a wait for a
-            // lock or a read in parts has no time limit.
+            // The caller's deadline has no default. Without one, a wait for a lock or a paged read
+            // has no time limit.
             deadline: timeout.map(|timeout| now + timeout),
             needs_leader: metadata(headers, "hasleader").is_some_and(|has| has == "true"),
             front_end: self,
         })
     }
 
-    /// Waits until this node knows a leader, or knows none. Never returns after the node has stopped.
+    /// Waits until this node knows a leader or, if `is_known` is false, until it knows none. Never
+    /// returns after the node has stopped.
     async fn until_leader_is_known(&self, is_known: bool) {
         let mut knows_leader = self.knows_leader.clone();
         if knows_leader.wait_for(|now| *now == is_known).await.is_err() {
@@ -520,7 +530,7 @@ impl FrontEnd {
 }
 
 impl Call {
-    /// The header of an answer.
+    /// Builds etcd's response header, and records the highest term and revision sent.
     fn header(&self, from: &Header, revision: Revision) -> Option<ResponseHeader> {
         let [a, b, c, d, e, f, g, h, ..] = from.cluster;
         // A node may not know the newest term yet, but for a client, terms must not go back.
@@ -536,12 +546,13 @@ impl Call {
         })
     }
 
-    /// The state of the cluster at a time after the call.
+    /// Returns the current header of the store, from a linearizable read of no keys.
     async fn now(&self) -> Result<Header, Status> {
         self.count(NO_KEYS).await
     }
 
-    /// Like [`now`](Self::now), if the sender may read these keys.
+    /// Like [`linearizable_header`](Self::linearizable_header), but fails unless the sender may
+    /// read `keys`.
     async fn count(&self, keys: KeyRange) -> Result<Header, Status> {
         let count = Query {
             count_only: true,
@@ -563,11 +574,11 @@ impl Call {
         }
     }
 
-    /// The state of this node, with at least the highest revision that it has sent. It waits for no
-    /// other node, unless this one may not show its state.
+    /// Returns the header of this node's local state, with at least the highest revision sent.
+    /// Waits for no other node, unless this node does not serve stale reads at the moment.
     async fn own_state(&self) -> Result<Header, Status> {
         let read_here = async || {
-            // The time limit of the call is that of the whole stream, and may be over.
+            // The deadline of the call covers the whole stream, and may have passed.
             let ends = Instant::now() + TIMEOUT;
             let call = Self {
                 ends,
@@ -589,17 +600,17 @@ impl Call {
         Ok(header)
     }
 
-    /// The account of the connection, for the sender.
+    /// Returns the sender's memory account within an account of the connection.
     fn account(&self, of_connection: &Account) -> Account {
         of_connection.of_user(self.agent.user.clone())
     }
 
-    /// The memory for large responses.
+    /// Returns the sender's memory budget for large responses.
     fn replies(&self) -> Memory {
         self.memory(&self.connection.accounts.replies)
     }
 
-    /// The memory for the large messages of streams.
+    /// Returns the sender's memory budget for large messages of streams.
     fn streams(&self) -> Memory {
         self.memory(&self.connection.accounts.streams)
     }
@@ -611,7 +622,8 @@ impl Call {
         }
     }
 
-    /// For a stream or for a long wait: each request of its client has a time limit of its own.
+    /// Returns a copy of the call for a stream or a long wait. Its client has no overall deadline,
+    /// only a timeout for each request.
     fn lasting(&self) -> Self {
         Self {
             client: lasting(&self.client),
@@ -619,7 +631,8 @@ impl Call {
         }
     }
 
-    /// For a request in parts. Without a deadline, it goes on until the caller leaves.
+    /// Removes the default timeout, for a call that takes several round trips. Without a deadline
+    /// of the caller, the call continues until the caller disconnects.
     fn unhurried(mut self) -> Self {
         if self.deadline.is_none() {
             self.client = lasting(&self.client);
@@ -627,7 +640,7 @@ impl Call {
         self
     }
 
-    /// Waits until a large request may be carried out, or its time is over.
+    /// Waits until the connection has capacity for a large request. Fails at the call's deadline.
     async fn large_request(&self, bytes: usize) -> Result<SemaphorePermit<'_>, Status> {
         let bytes = u32::try_from(bytes.min(LARGE_REQUESTS_BYTES)).unwrap_or(u32::MAX);
         let permit = self.connection.large_requests.acquire_many(bytes);
@@ -635,26 +648,26 @@ impl Call {
         permit.ok().and_then(Result::ok).ok_or(TOO_MANY_REQUESTS)
     }
 
-    /// The turn of a read that may need a lot of memory, if it need not wait for it.
+    /// Takes a permit for a read that may need a lot of memory, if one is free now.
     fn try_large_read(&self) -> Option<SemaphorePermit<'_>> {
         self.front_end.large_reads.try_acquire().ok()
     }
 
-    /// Waits for the turn of a read that may need a lot of memory. Hold none while waiting for
-    /// it, and never wait for a client in it.
+    /// Waits for a permit for a read that may need a lot of memory. Hold no such memory while you
+    /// wait, and never wait for a client while you hold the permit.
     async fn large_read(&self) -> Option<SemaphorePermit<'_>> {
         let _next = self.connection.next_large_read.lock().await;
         // The semaphore is never closed.
         self.front_end.large_reads.acquire().await.ok()
     }
 
-    /// Whether this node shows its own state.
+    /// Returns whether this node serves stale reads and streams from its local state.
     fn readability(&self) -> Readability {
         *self.front_end.readability.borrow()
     }
 
-    /// Waits until this node shows its own state. etcd's clients expect no refusal after a start,
-    /// because etcd accepts no connections until then.
+    /// Waits until this node serves stale reads. etcd's clients expect no rejection after a start,
+    /// because etcd accepts no connections until it is ready.
     async fn until_readable(&self) -> Result<(), Status> {
         let mut readability = self.front_end.readability.clone();
         let decided = readability.wait_for(|now| *now != Readability::CatchingUp);
@@ -673,7 +686,8 @@ impl Call {
         removed.await.is_ok()
     }
 
-    /// Waits until a caller who asked for a leader has been without one for some time.
+    /// Waits until this node has known no leader for [`NO_LEADER_TIMEOUT`]. Never returns if the
+    /// caller does not require a leader.
     async fn leader_lost(&self) {
         if !self.needs_leader {
             return std::future::pending().await;
@@ -689,7 +703,7 @@ impl Call {
     }
 }
 
-/// Never poisoned, because no code panics while it holds the lock.
+/// Locks a mutex, and ignores poisoning: no code panics while it holds a lock.
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
@@ -699,14 +713,14 @@ fn is_grpc(headers: &HeaderMap) -> bool {
     kind.is_some_and(|kind| kind.as_bytes().starts_with(b"application/grpc"))
 }
 
-/// The metadata of gRPC with this name. In JSON requests, its header has a prefix.
+/// Returns the value of a gRPC metadata entry. In JSON requests, its header has a prefix.
 fn metadata<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a HeaderValue> {
     let is_named = |header: &str| header.strip_prefix("grpc-metadata-").unwrap_or(header) == name;
     let found = headers.iter().find(|(header, _)| is_named(header.as_str()));
     found.map(|(_, value)| value)
 }
 
-/// Reads the header `grpc-timeout`: up to 8 digits and a unit.
+/// Parses the header `grpc-timeout`: up to 8 digits and a unit.
 fn duration(header: &HeaderValue) -> Option<Duration> {
     let text = header.to_str().ok()?;
     let (digits, unit) = text.split_at_checked(text.len().checked_sub(1)?)?;

@@ -1,7 +1,7 @@
-//! Who sends a request. Users and their tokens are those of the store.
+//! Authenticates the sender of a request, against the users and tokens of the store.
 //!
-//! The front end has a client for each user, and another for that user's streams. The nodes treat
-//! its requests like those of the user's own client, so they decide what the user may do.
+//! The front end has a library client for each user, and another for that user's streams. The nodes
+//! treat their requests like those of the user's own client, so the nodes enforce the permissions.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, OnceLock};
@@ -28,22 +28,22 @@ use crate::proto::etcdserverpb::{
 };
 use crate::{Call, ClientConnection, TIMEOUT, lock, metadata, password};
 
-/// The most clients that are kept for further requests. The one that was used least recently is
-/// dropped first.
+/// The capacity of the cache of per-user clients. The least recently used one is evicted first.
 const CLIENTS_MAX: usize = 256;
 /// How often a stream checks whether its token is still valid.
 const CHECK_EVERY: Duration = Duration::from_secs(1);
 
-/// For whom a client acts.
+/// The identity on whose behalf a library client acts.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Identity {
-    /// For this node, which has no rights of its own. That is enough while access is open.
+    /// This node, which has no permissions of its own. That is enough while authentication is
+    /// disabled.
     Node,
-    /// For the user of a certificate.
+    /// The user of a client certificate.
     User(String),
-    /// For the user in the common name of a certificate, who can be no administrator.
+    /// The user in the common name of a client certificate, who cannot be an administrator.
     CommonName(String),
-    /// For the user of a token. The nodes check it, too.
+    /// The user of a token. The nodes validate the token too.
     Token(Token),
 }
 
@@ -58,21 +58,21 @@ impl Identity {
     }
 }
 
-/// Finds the salt of a user's password, as far as this node knows it.
+/// A callback that returns the salt of a user's password, as far as this node knows it.
 pub type PasswordSalt = dyn Fn(&str) -> Option<u128> + Send + Sync;
 
-/// Makes a client for a user, or none if that is not possible.
+/// A callback that creates a library client for an identity. None if that is not possible.
 type Connect = dyn Fn(&Identity) -> Option<Client> + Send + Sync;
 
-/// Checks the target and the headers of a request. The error says which host names are known.
+/// A callback that checks the host name of a request. The error says which host names are known.
 type KnowsHost = dyn Fn(&Uri, &HeaderMap) -> Result<(), &'static str> + Send + Sync;
 
-/// What the front end needs to know from its node.
+/// The callbacks through which the front end asks its node about users, tokens and TLS.
 pub struct Login {
-    /// Whether a request is for a host name that belongs to the node.
+    /// Checks that a request is for a host name that belongs to the node.
     pub knows_host: Box<KnowsHost>,
-    /// Whether the next two may deny a valid user, because the node has not caught up. Ask this
-    /// first.
+    /// Whether `admits_user` and `is_token_valid` may deny a valid user, because the node has not
+    /// caught up. Call this before them.
     pub may_lack_users: Box<dyn Fn() -> bool + Send + Sync>,
     /// Whether the user of a certificate may send requests now.
     pub admits: Box<dyn Fn(&Caller) -> bool + Send + Sync>,
@@ -80,16 +80,16 @@ pub struct Login {
     pub has_token: Box<dyn Fn(&Token) -> bool + Send + Sync>,
     /// Finds the salt of a user's password.
     pub password_salt: Arc<PasswordSalt>,
-    /// Whether users may do only what is granted to them.
+    /// Whether authentication is enabled, so that users have only the permissions granted to them.
     pub is_closed: Box<dyn Fn() -> bool + Send + Sync>,
-    /// Whether connections without TLS are possible.
+    /// Whether the node accepts connections without TLS.
     pub takes_plain: Box<dyn Fn() -> bool + Send + Sync>,
-    /// Makes a client for a user.
+    /// Creates a library client for an identity.
     pub connect: Box<Connect>,
 }
 
 impl Login {
-    /// Decides who sends a request.
+    /// Identifies the sender of a request by its token or its client certificate.
     pub(crate) fn identify(
         &self,
         headers: &HeaderMap,
@@ -97,11 +97,12 @@ impl Login {
     ) -> Result<Identity, Status> {
         let token = metadata(headers, "token").or_else(|| metadata(headers, "authorization"));
         if !connection.security.tls {
-            // Anyone could read the token, and anyone could send the request.
+            // Without TLS, anyone could read the token, and anyone could send the request.
             if !(self.takes_plain)() {
                 return Err(USER_EMPTY);
             }
-            // etcd refuses tokens while authentication is off. Clients then continue without one.
+            // etcd rejects tokens while authentication is disabled. Clients then continue without
+            // one.
             if token.is_some() {
                 return Err(INVALID_TOKEN);
             }
@@ -124,7 +125,7 @@ impl Login {
 
         let text = token.to_str().unwrap_or_default();
         let token = Token::parse(text.strip_prefix("Bearer ").unwrap_or(text));
-        // A wrong token is refused, even if the certificate is good.
+        // An invalid token is rejected, even if the certificate is valid.
         match token {
             Some(token) if (self.has_token)(&token) => Ok(Identity::Token(token)),
             Some(_) => Err(denied(INVALID_TOKEN)),
@@ -133,12 +134,12 @@ impl Login {
     }
 }
 
-/// The user of a certificate, with its name.
+/// Returns the name and the identity of the user in a client certificate.
 pub(crate) fn certified_user(security: &Security) -> Option<(String, Caller)> {
     let certificate = security.certificate.as_ref()?;
     let user = match Caller::of_certificate(certificate) {
         Some((user, _)) => user,
-        // Nodes can write to the log anyway.
+        // A node's certificate counts as `admin`, because nodes can write to the log anyway.
         None if certificate.is_any_node() => ADMIN,
         None => return None,
     };
@@ -146,21 +147,21 @@ pub(crate) fn certified_user(security: &Security) -> Option<(String, Caller)> {
     Some((user.to_owned(), caller))
 }
 
-/// What acts for a user.
+/// The library clients and limits that all requests of one identity share.
 pub(crate) struct Agent {
     pub(crate) identity: Identity,
     /// The name of the user. Empty for the node.
     pub(crate) user: Bytes,
     pub(crate) client: Client,
-    /// For watches and renewals. So neither do they wait behind other requests, nor others behind
-    /// them. It is made for the first stream.
+    /// A separate client for watches and lease renewals, so that they and other requests do not
+    /// delay each other. It is created for the first stream.
     for_streams: OnceLock<Option<Client>>,
-    /// Held while a large request of the user is decoded. So each user has one thread for it.
+    /// Held while a large request of the user is decoded, so each user occupies at most one thread.
     pub(crate) decoding: Arc<Semaphore>,
 }
 
 impl Agent {
-    /// None if no client can be made.
+    /// Creates the context of an identity. None if no library client can be created.
     fn connect(login: &Login, identity: &Identity) -> Option<Arc<Self>> {
         Some(Arc::new(Self {
             identity: identity.clone(),
@@ -172,17 +173,17 @@ impl Agent {
     }
 }
 
-/// The clients of the users who sent requests lately.
+/// An LRU cache of library clients, for the users who sent requests recently.
 pub(crate) struct Clients {
-    /// Acts for the node.
+    /// The context that acts for the node itself.
     pub(crate) node: Arc<Agent>,
     login: Login,
-    /// The last one was used last.
+    /// The cached users, from the least to the most recently used.
     users: Mutex<VecDeque<Arc<Agent>>>,
 }
 
 impl Clients {
-    /// None if no client can be made.
+    /// Creates an empty cache. None if no library client can be created for the node.
     pub(crate) fn new(login: Login) -> Option<Self> {
         Some(Self {
             node: Agent::connect(&login, &Identity::Node)?,
@@ -195,18 +196,18 @@ impl Clients {
         &self.login
     }
 
-    /// The client that acts for a sender, who must be identified.
+    /// Returns the cached or new context for a sender, who must already be authenticated.
     pub(crate) fn of(&self, sender: &Identity) -> Result<Arc<Agent>, Status> {
-        // While nodes change to TLS, some have none, and cannot know any user. Access is open then.
+        // During a migration to TLS, some nodes lack it, and cannot identify any user.
+        // Authentication is disabled then.
         if *sender == Identity::Node || (self.login.takes_plain)() {
             return Ok(self.node.clone());
         }
 
         let mut users = lock(&self.users);
-        // A client that is used moves to the end, because the first one is dropped.
-        let known = users.iter().position(|known| known.identity == *sender);
-        let known = known.and_then(|at| users.remove(at));
-        let agent = match known {
+        // Move the user to the back, because the cache evicts from the front.
+        let position = users.iter().position(|cached| cached.identity == *sender);
+        let agent = match position.and_then(|position| users.remove(position)) {
             Some(agent) => agent,
             None => Agent::connect(&self.login, sender).ok_or(NO_LEADER)?,
         };
@@ -220,7 +221,8 @@ impl Clients {
 }
 
 impl Call {
-    /// A client that may read everything. The sender must learn only what it may know.
+    /// Returns a client with the permissions of `admin`. The caller must not reveal to the sender
+    /// more than the sender may read.
     pub(crate) fn as_admin(&self) -> Result<Client, Status> {
         let admin = self.front_end.clients.of(&Identity::User(ADMIN.into()))?;
         Ok(admin.client.until(self.ends))
@@ -229,22 +231,27 @@ impl Call {
     /// Switches this call to the client that the sender uses for streams.
     pub(crate) fn for_stream(self) -> Result<Self, Status> {
         let connect = || (self.front_end.clients.login.connect)(&self.agent.identity);
-        let client = self.agent.for_streams.get_or_init(connect).clone();
-        let client = client.ok_or(NO_LEADER)?;
+        let client = self
+            .agent
+            .for_streams
+            .get_or_init(connect)
+            .clone()
+            .ok_or(NO_LEADER)?;
         Ok(Self { client, ..self })
     }
 
-    /// Waits until this node knows all changes of users from before the call. Strangers can cause
-    /// this, so all calls that wait share one read.
+    /// Waits until this node has applied all changes of users from before the call. Unauthenticated
+    /// clients can trigger this, so all waiting calls share one linearizable read.
     pub(crate) async fn learn_users(&self) -> Result<(), Status> {
         let called_at = Instant::now();
-        let turn = timeout_at(self.ends, self.front_end.users_learned_at.lock());
-        let mut learned_at = turn.await.map_err(|_| NO_LEADER)?;
+        let mut learned_at = timeout_at(self.ends, self.front_end.users_learned_at.lock())
+            .await
+            .map_err(|_| NO_LEADER)?;
         if learned_at.is_some_and(|learned_at| learned_at > called_at) {
             return Ok(());
         }
 
-        // The sender may have no rights, and learns nothing of the result.
+        // Read as `admin`: the sender may have no permissions, and learns nothing of the result.
         let admin = Self {
             client: self.as_admin()?,
             ..self.clone()
@@ -255,7 +262,8 @@ impl Call {
         Ok(())
     }
 
-    /// Like [`now`](Self::now), but also waits until this node has reached that state.
+    /// Like [`linearizable_header`](Self::linearizable_header), but also waits until this node has
+    /// applied the log up to that state.
     async fn catch_up(&self) -> Result<Header, Status> {
         let now = self.now().await?;
 
@@ -266,7 +274,7 @@ impl Call {
         Ok(now)
     }
 
-    /// Waits until the sender's token is not valid any more.
+    /// Waits until the sender's token has expired or is revoked. Never returns without a token.
     pub(crate) async fn token_ended(&self) {
         let Identity::Token(token) = &self.agent.identity else {
             return std::future::pending().await;
@@ -277,14 +285,16 @@ impl Call {
     }
 }
 
-/// Checks a password, which may be a token, and returns the token. The call acts for the node.
+/// Serves `Authenticate`: checks a password, which may itself be a token, and returns the token.
+/// The call has the identity of the node.
 pub(crate) async fn authenticate(
     call: Call,
     request: AuthenticateRequest,
 ) -> Result<AuthenticateResponse, Status> {
     let needs_leader = call.needs_leader;
     match log_in(call, request).await {
-        // Go's client logs in for each new stream. After etcd's own error, it gives its watches up.
+        // Go's client logs in for each new stream, and would give up its watches after etcd's "no
+        // leader".
         Err(error) if error == NO_LEADER && !needs_leader => Err(LOGIN_UNCONFIRMED),
         answer => answer,
     }
@@ -315,7 +325,7 @@ async fn log_in(
         });
     };
 
-    // The check of a password may have waited for longer than a request usually may.
+    // The password check may have taken longer than the default timeout.
     let ends = call.deadline.unwrap_or(Instant::now() + TIMEOUT);
     let text = token.secret().to_owned();
     let call = Call {
@@ -336,8 +346,8 @@ pub(crate) async fn auth_status(
     let login = call.front_end.clients.login();
     let needs_login = call.connection.security.tls || !(login.takes_plain)();
     let header = if needs_login && call.agent.identity == Identity::Node {
-        // Scripts ask this before they log in. They learn nothing else, and while access is closed,
-        // they cause no work for other nodes.
+        // Scripts ask for the status before they log in. They learn nothing else, and while
+        // authentication is enabled, they cause no work for other nodes.
         if !(login.is_closed)() {
             call.learn_users().await?;
         }
@@ -367,7 +377,7 @@ mod tests {
     use super::*;
     use raft_kv_client::Options;
 
-    /// A login that knows one token, and counts the clients that it makes.
+    /// Returns callbacks that accept one token, and count the clients that they create.
     fn login(known: &Token, takes_plain: &Arc<AtomicBool>, made: &Arc<AtomicUsize>) -> Login {
         let known = known.clone();
         let takes_plain = takes_plain.clone();
@@ -413,7 +423,7 @@ mod tests {
         let made_up = Token::generate("web").unwrap();
         assert_eq!(identify(true, made_up.secret()), Err(INVALID_TOKEN));
         assert_eq!(identify(true, "x"), Err(INVALID_TOKEN));
-        // Others could have read the token.
+        // Without TLS, an eavesdropper could have read the token.
         assert_eq!(identify(false, secret), Err(USER_EMPTY));
         let nobody = clients
             .login()
@@ -433,7 +443,7 @@ mod tests {
             }
             assert_eq!(identify_by(name, true, "x"), Err(INVALID_TOKEN), "{name}");
         }
-        // Other nodes may have no TLS, so this node keeps the token to itself.
+        // Other nodes may have no TLS, so this node does not forward the token.
         takes_plain.store(true, Ordering::Relaxed);
         assert!(clients.of(&web).is_ok());
         assert_eq!(made.load(Ordering::Relaxed), 1);

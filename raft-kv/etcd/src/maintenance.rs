@@ -1,4 +1,5 @@
-//! The state of the node, and the calls of operators.
+//! The Maintenance service (status, alarms, hashes, snapshots, defragmentation and leadership
+//! transfer), and gRPC's health check.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -36,12 +37,13 @@ use crate::proto::health::{HealthCheckRequest, HealthCheckResponse};
 use crate::range::{Parts, Source};
 use crate::{Call, Replies, VERSION, spawn_stream};
 
-/// The pause before another look at the status of this node.
+/// The interval at which a waiting call polls the status of this node.
 const STATUS_PAUSE: Duration = Duration::from_millis(5);
 
-/// How long a request for the status or the members waits for a node that cannot catch up.
+/// How long `Status` and `MemberList` wait for this node to catch up, before they check whether it
+/// is stuck.
 const CATCH_UP_MAX: Duration = Duration::from_secs(2);
-/// How often it looks at the node after that.
+/// The interval between further checks whether this node is stuck.
 const CATCH_UP_PAUSE: Duration = Duration::from_millis(100);
 
 /// The status of the node that the client is connected to.
@@ -55,7 +57,7 @@ pub(crate) async fn own_status(client: &Client) -> Result<(Header, NodeStatus), 
     })
 }
 
-/// Waits until the status of this node fulfils a condition.
+/// Polls the status of this node until it satisfies `is_reached`.
 pub(crate) async fn status_when(
     client: &Client,
     is_reached: impl Fn(&NodeStatus) -> bool,
@@ -69,8 +71,8 @@ pub(crate) async fn status_when(
     }
 }
 
-/// Waits until this node shows its state, or is stuck behind the leader. Operators need its status
-/// most in that case.
+/// Waits until this node serves stale reads, or is stuck behind the leader. Operators need the
+/// status of a stuck node most.
 pub(crate) async fn until_status_is_shown(call: &Call) -> Result<(), Status> {
     let left = call.ends.saturating_duration_since(Instant::now());
     let mut pause = CATCH_UP_MAX.min(left / 2);
@@ -81,7 +83,7 @@ pub(crate) async fn until_status_is_shown(call: &Call) -> Result<(), Status> {
 
         let (_, status) = own_status(&call.client).await?;
         let follows = matches!(&status.leader, Some(leader) if leader.node != status.id);
-        // A replay goes on by itself, unless the disk is full.
+        // A replay of the log finishes by itself, unless the disk is full.
         if follows && (status.applied >= status.commit || status.has_full_disk()) {
             return Ok(());
         }
@@ -103,7 +105,7 @@ pub(crate) async fn status(call: Call, _: StatusRequest) -> Result<StatusRespons
         errors.push(CATCHING_UP.text.into_owned());
     }
     for Alarm { member, kind } in status.alarms_in_force() {
-        // Scripts search for etcd's form.
+        // Scripts search for this text, which is etcd's.
         errors.push(format!("memberID:{member} alarm:{}", kind.name()));
     }
 
@@ -112,7 +114,7 @@ pub(crate) async fn status(call: Call, _: StatusRequest) -> Result<StatusRespons
     Ok(StatusResponse {
         header: call.header(&header, header.revision),
         version: VERSION.to_owned(),
-        // Scripts compare this with the quota, and defragment if less of it is in use.
+        // Scripts compare the size with the quota, and defragment if less of it is in use.
         db_size: quota.used_bytes.max(1).cast_signed(),
         leader,
         raft_index: status.last.max(1),
@@ -177,8 +179,8 @@ pub(crate) async fn alarm(call: Call, request: AlarmRequest) -> Result<AlarmResp
     })
 }
 
-/// The alarms of admins, and one for each node without space. Only this node and the leader are
-/// asked, because any other one may be silent.
+/// Returns the alarms that admins have raised, and `NOSPACE` for each node without space. Only this
+/// node and the leader are asked, because any other node may not respond.
 async fn all_alarms(call: &Call) -> Result<BTreeSet<Alarm>, Status> {
     let (_, own) = own_status(&call.client).await?;
     let leader = match &own.leader {
@@ -187,7 +189,7 @@ async fn all_alarms(call: &Call) -> Result<BTreeSet<Alarm>, Status> {
         }
         _ => None,
     };
-    // This node may not know the last changes of admins yet.
+    // Prefer the leader's status: this node may not have applied the latest alarm changes.
     let best = leader.as_ref().unwrap_or(&own);
 
     let full = best
@@ -214,13 +216,14 @@ pub(crate) async fn hash_keys(
         revision: at_least_0(request.revision),
         ..Query::new(KeyRange::Prefix(Bytes::new()))
     };
-    // A node alone cannot tell whether it refuses the sender, or does not know the rights yet.
+    // Confirm the permissions with a quorum: this node alone cannot tell whether the sender lacks
+    // them, or whether it has not applied them yet.
     if (call.front_end.clients.login().is_closed)() {
         call.count(all.keys.clone()).await?;
     }
 
     let mut parts = Parts::new(all, Source::ThisNode);
-    // As in etcd, so an empty store has the same hash. JSON would leave out a hash of 0.
+    // etcd uses this seed too, so an empty store has the same hash. JSON would omit a hash of 0.
     let mut hash = crc32c::crc32c(b"key");
     loop {
         let _turn = call.large_read().await;
@@ -232,7 +235,7 @@ pub(crate) async fn hash_keys(
         }
     }
 
-    // The error for the first revision names the oldest one.
+    // A read of revision 1 fails after a compaction, and the error names the oldest revision.
     let first = Query {
         revision: 1,
         ..Query::new(NO_KEYS)
@@ -256,16 +259,16 @@ pub(crate) async fn hash(call: Call, _: HashRequest) -> Result<HashResponse, Sta
     Ok(HashResponse { header, hash })
 }
 
-/// Sends a backup, in a form that `etcdctl` accepts. This node makes it if it can, also without a
-/// majority.
+/// Serves `Snapshot`: streams a backup in a form that `etcdctl` accepts. This node creates the
+/// backup if it can, even without a quorum.
 pub(crate) async fn snapshot(call: Call, _: SnapshotRequest) -> Result<Messages, Status> {
     let client = call.lasting().client;
     let backup = match backup_first(&client).await {
         Ok(backup) => Ok(backup),
-        // This node may be far behind, or not know the rights of the sender yet.
+        // This node may be far behind, or may not know the sender's permissions yet.
         Err(_) => client.backup().await.map_err(Status::from),
     };
-    // After the usual error, etcd's client would try again without end.
+    // After "no leader", etcd's client would retry for ever.
     let backup = backup.map_err(|error| {
         if error == NO_LEADER {
             NO_MAJORITY_FOR_BACKUP
@@ -290,12 +293,12 @@ async fn send_backup(mut backup: BackupStream, replies: Replies) -> Result<(), S
     let mut sha256 = hmac_sha256::Hash::new();
     while let Some(chunk) = backup.next().await? {
         let hashed = chunk.clone();
-        // This takes milliseconds, in which all others would have to wait.
+        // Hashing a chunk takes milliseconds, which would block all other tasks of the thread.
         let hashing = spawn_blocking(move || {
             sha256.update(hashed);
             sha256
         });
-        // The length is not known before the end. Clients only compare it with 0.
+        // The remaining size is not known before the end. Clients only compare it with 0.
         replies.send(&message(chunk, 1)).await;
         sha256 = hashing.await.map_err(|_| STOPPING)?;
     }
@@ -307,7 +310,7 @@ async fn send_backup(mut backup: BackupStream, replies: Replies) -> Result<(), S
     Ok(())
 }
 
-/// There is no older release of etcd to go back to.
+/// Serves `Downgrade`, which always fails: there is no older release of etcd to go back to.
 pub(crate) async fn downgrade(
     _: Call,
     request: DowngradeRequest,
@@ -318,7 +321,8 @@ pub(crate) async fn downgrade(
     })
 }
 
-/// Transfers leadership, and waits until this node knows that the other one leads.
+/// Serves `MoveLeader`: transfers leadership, and waits until this node knows that the target
+/// leads.
 pub(crate) async fn move_leader(
     call: Call,
     request: MoveLeaderRequest,
@@ -334,13 +338,13 @@ pub(crate) async fn move_leader(
     }
 
     let done = MoveLeaderResponse { header: None };
-    // As in etcd, this is no error.
+    // As in etcd, a transfer to the current leader succeeds.
     if to == status.id {
         return Ok(done);
     }
 
     call.client.transfer_leadership(Some(to)).await?;
-    // The leader answers when the transfer begins, and etcd when it is complete.
+    // Our leader replies when the transfer begins, but etcd responds when it is complete.
     let transferred = async {
         loop {
             let status = own_status(&call.client).await;
@@ -355,20 +359,21 @@ pub(crate) async fn move_leader(
     transferred.map_err(|_| TRANSFER_TIMED_OUT)
 }
 
-/// Frees the disk space of everything that is compacted, on this node.
+/// Serves `Defragment`: frees the disk space of the compacted history on this node.
 pub(crate) async fn defragment(
     call: Call,
     _: DefragmentRequest,
 ) -> Result<DefragmentResponse, Status> {
-    // A node that is far behind would not reach the entries below.
+    // A node that is far behind would not apply the entries appended below.
     call.until_readable().await?;
 
-    // The first entry shows that the sender is an admin, and follows all earlier compactions.
+    // The first entry proves that the sender is an admin, and follows all earlier compactions.
     let from = append_entry(&call).await?;
     let (answer, is_done) = oneshot::channel();
     (call.front_end.defragment)(from, answer);
 
-    // The node needs a new entry for its snapshot, and may have taken one at the first already.
+    // The node needs a new entry for its snapshot, because it may already have taken a snapshot at
+    // the first entry.
     append_entry(&call).await?;
     let is_done = tokio::select! {
         is_done = is_done => is_done.map_err(|_| STOPPING)?,

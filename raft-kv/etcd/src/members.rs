@@ -1,4 +1,5 @@
-//! Lists and changes members. A peer URL is the address of a node, with a scheme before it.
+//! The Cluster service, which lists and changes members. A peer URL is the address of a node,
+//! prefixed with a scheme.
 
 use raft_kv_api::{Admin, AdminReply, Header, MemberStatus, NodeStatus, RequestError};
 use raft_kv_client::{AdminError, raw};
@@ -15,7 +16,7 @@ use crate::proto::etcdserverpb::{
     MemberPromoteRequest, MemberRemoveRequest, MemberUpdateRequest,
 };
 
-/// A learner that lacks more committed entries is not promoted.
+/// The most committed entries that a learner may lack and still be promoted.
 const LAG_MAX: u64 = 5_000;
 
 pub(crate) async fn list(
@@ -24,8 +25,8 @@ pub(crate) async fn list(
 ) -> Result<MemberListResponse, Status> {
     until_status_is_shown(&call).await?;
 
-    // A membership that was in force before the call must be in the answer, so this node has to
-    // apply its entry first.
+    // A linearizable listing must show the membership that was in force before the call, so this
+    // node has to apply its entry first.
     let applied_min = if request.linearizable {
         call.now().await?.applied
     } else {
@@ -35,8 +36,8 @@ pub(crate) async fn list(
     Ok(response(&call, &header, &status.members))
 }
 
-/// Adds a node. If it runs, it has its id already. Otherwise it has to be started with the id in
-/// the response. It has no vote until it has caught up.
+/// Serves `MemberAdd`. A node that is running has its id already. Any other node has to be started
+/// with the id in the response. The new member has no vote until it has caught up.
 pub(crate) async fn add(
     call: Call,
     request: MemberAddRequest,
@@ -47,7 +48,7 @@ pub(crate) async fn add(
         return Err(PEER_URL_EXISTS);
     }
 
-    // As in etcd, the voters that answer must be a majority also with one more voter.
+    // As in etcd, the voters that respond must still be a majority with one more voter.
     let leader = leader_status(&call).await?;
     let voters = leader.members.iter().filter(|member| member.voter).count();
     if voters > 1 && 2 * leader.voters_heard().count() <= voters + 1 {
@@ -99,14 +100,15 @@ pub(crate) async fn update(
         return Err(PEER_URL_EXISTS);
     }
 
-    // Operators of etcd change the address first, and then restart the member there.
+    // Force the update: etcd's operators change the address first, and then restart the member
+    // there.
     let force = true;
     let members = change(&call, Admin::UpdateMember { id, address, force }).await?;
     Ok(response(&call, &header, &members))
 }
 
-/// Promotes a learner that has caught up. Scripts repeat this until it succeeds, and would fail if
-/// the leader promoted the learner later by itself.
+/// Serves `MemberPromote` for a learner that has caught up. Scripts retry the call until it
+/// succeeds, and would fail if the leader promoted the learner later by itself.
 pub(crate) async fn promote(
     call: Call,
     MemberPromoteRequest { id }: MemberPromoteRequest,
@@ -129,16 +131,17 @@ pub(crate) async fn promote(
     Ok(response(&call, &header, &status.members))
 }
 
-/// The members at a time after the call.
+/// Returns the members, from a linearizable read.
 async fn current(call: &Call) -> Result<(Header, Vec<MemberStatus>), Status> {
     let applied = call.now().await?.applied;
     let (header, status) = status_when(&call.client, |now| now.applied >= applied).await?;
     Ok((header, status.members))
 }
 
-/// The status of the leader. Only that says how far the members are.
+/// Fetches the status of the leader, which alone knows the replication progress of the members.
 async fn leader_status(call: &Call) -> Result<NodeStatus, Status> {
-    // After this, a new leader has heard from a majority, and this node knows it.
+    // After a linearizable read, a new leader has heard from a majority, and this node knows that
+    // leader.
     current(call).await?;
     let (_, own) = own_status(&call.client).await?;
     if own.is_leader() {
@@ -150,9 +153,10 @@ async fn leader_status(call: &Call) -> Result<NodeStatus, Status> {
     status.ok().filter(NodeStatus::is_leader).ok_or(NO_LEADER)
 }
 
-/// Changes the membership, and returns the new one.
+/// Changes the membership, and returns the new members.
 async fn change(call: &Call, change: Admin) -> Result<Vec<MemberStatus>, Status> {
-    // The reason for a refusal must arrive before the caller gives up.
+    // Use a shorter deadline, so that the reason for a rejection arrives before the caller gives
+    // up.
     let now = Instant::now();
     let ends = now + call.ends.saturating_duration_since(now) * 4 / 5;
     let removes = matches!(change, Admin::RemoveMember { .. });
@@ -173,8 +177,8 @@ async fn change(call: &Call, change: Admin) -> Result<Vec<MemberStatus>, Status>
     }
 }
 
-/// Whether a member is listed as a learner. As in etcd, an unstarted one that was added as a voter
-/// is not. So a member that is listed as started and as no learner really votes.
+/// Whether a member is listed as a learner. As in etcd, an unstarted member that was added as a
+/// voter is not. So a member that is listed as started, and not as a learner, really votes.
 fn is_learner(member: &MemberStatus) -> bool {
     let is_unstarted_voter = member.is_unstarted() && member.promotable;
     !member.voter && !is_unstarted_voter
@@ -185,7 +189,7 @@ fn find(members: &[MemberStatus], id: u64) -> Result<&MemberStatus, Status> {
     found.ok_or(MEMBER_NOT_FOUND)
 }
 
-/// The address in a list of peer URLs. A node has only one.
+/// Extracts the address from a list of peer URLs, which must have exactly one element.
 fn address(urls: &[String]) -> Result<String, Status> {
     let [url] = urls else {
         return Err(BAD_URLS);
@@ -198,7 +202,7 @@ fn address(urls: &[String]) -> Result<String, Status> {
 
 fn response(call: &Call, header: &Header, members: &[MemberStatus]) -> MemberListResponse {
     MemberListResponse {
-        // etcd sends no revision here.
+        // etcd sends no revision in the header of a member list.
         header: call.header(header, 0),
         members: members.iter().map(|one| member(call, one)).collect(),
     }

@@ -1,4 +1,4 @@
-//! The memory that the clients of the etcd API may take. `docs/flow-control.md` has the design.
+//! Memory budgets for the clients of the etcd API. `docs/flow-control.md` has the design.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
@@ -15,10 +15,11 @@ pub(crate) const STREAM_BYTES: usize = 28 << 10;
 
 /// How often a connection is checked for a stall.
 const STALL_CHECK_INTERVAL: Duration = Duration::from_secs(30);
-/// A client that reads this much between two checks is only slow. Pings alone are much less.
+/// The bytes that a client must read between two checks to count as slow, and not as stalled.
+/// HTTP/2 pings alone are much less.
 const PROGRESS_BYTES_MIN: u64 = 16 << 10;
 
-/// The budgets of the etcd API.
+/// The node-wide memory budgets of the etcd API.
 #[derive(Clone, Debug)]
 pub struct EtcdBudgets {
     requests: Arc<Budget>,
@@ -27,7 +28,7 @@ pub struct EtcdBudgets {
 }
 
 impl EtcdBudgets {
-    /// Adds them to the budgets of a node.
+    /// Registers the budgets of the etcd API with those of a node.
     pub fn new(node: &Budgets) -> Self {
         Self {
             requests: node.add("etcd_requests", 512 << 20),
@@ -37,7 +38,7 @@ impl EtcdBudgets {
     }
 }
 
-/// What one connection holds.
+/// The memory accounts of one connection, one for each budget.
 pub(crate) struct Accounts {
     pub(crate) requests: Account,
     pub(crate) replies: Account,
@@ -64,8 +65,8 @@ pub(crate) struct Unread {
 }
 
 impl Unread {
-    /// Waits until a large message has waited from one check to the next, and the client has read
-    /// next to nothing meanwhile. `written` counts the bytes that the socket has taken.
+    /// Waits until the client has stalled: a large message stayed unread from one check to the
+    /// next, and the client read almost nothing. `written` counts the bytes written to the socket.
     pub(crate) async fn stalls(&self, written: &AtomicU64) {
         loop {
             let (begun, ended) = (self.begun.load(Relaxed), self.ended.load(Relaxed));
@@ -80,7 +81,7 @@ impl Unread {
     }
 }
 
-/// A large message counts as unread until this is dropped.
+/// A guard that counts a large message as unread until it is dropped.
 pub(crate) struct UnreadMessage(Arc<Unread>);
 
 impl Drop for UnreadMessage {
@@ -89,7 +90,7 @@ impl Drop for UnreadMessage {
     }
 }
 
-/// From where the large messages for a client take their memory.
+/// The account from which the large messages for a client reserve their memory.
 #[derive(Clone)]
 pub(crate) struct Memory {
     pub(crate) account: Account,
@@ -109,14 +110,14 @@ impl Memory {
         Reservation { permit, unread }
     }
 
-    /// Counts a large message that needs no memory of its own.
+    /// Counts a large message as unread, without reserving memory for it.
     pub(crate) fn count_unread(&self) -> UnreadMessage {
         self.unread.begun.fetch_add(1, Relaxed);
         UnreadMessage(self.unread.clone())
     }
 }
 
-/// The memory for a large message.
+/// The memory reserved for a large message.
 pub(crate) struct Reservation {
     permit: Permit,
     unread: Arc<Unread>,
@@ -127,14 +128,14 @@ impl Reservation {
         self.permit.covers(bytes)
     }
 
-    /// Lets a message keep the memory until all of it is sent.
+    /// Attaches the reservation to a message, so that it lasts until the whole message is sent.
     pub(crate) fn hold(self, message: Bytes) -> Bytes {
         self.unread.begun.fetch_add(1, Relaxed);
         holding(message, (self.permit, UnreadMessage(self.unread)))
     }
 }
 
-/// Returns data that keeps `held` until it is sent or dropped.
+/// Attaches the guard `held` to `data`, so that it lives until the data is sent or dropped.
 pub(crate) fn holding(data: Bytes, held: impl Send + 'static) -> Bytes {
     struct Holding<T>(Bytes, T);
 
@@ -161,7 +162,7 @@ pub(crate) mod tests {
         }
     }
 
-    /// Whether a client is found to stall that reads this number of bytes a second.
+    /// Whether a client that reads `rate` bytes per second is detected as stalled.
     async fn stalls(memory: &Memory, rate: u64) -> bool {
         let written = AtomicU64::new(0);
         let reading = async {
@@ -180,11 +181,17 @@ pub(crate) mod tests {
     #[tokio::test(start_paused = true)]
     async fn only_a_client_that_reads_next_to_nothing_of_a_large_message_stalls() {
         let memory = memory();
-        assert!(!stalls(&memory, 0).await, "it is idle");
+        assert!(!stalls(&memory, 0).await, "an idle client has not stalled");
 
         let message = memory.reserve(1 << 20).await.hold(Bytes::new());
-        assert!(!stalls(&memory, 1000).await, "it is slow");
-        assert!(stalls(&memory, 17).await, "it only answers pings");
+        assert!(
+            !stalls(&memory, 1000).await,
+            "a slow client has not stalled"
+        );
+        assert!(
+            stalls(&memory, 17).await,
+            "a client that only reads pings has stalled"
+        );
 
         drop(message);
         assert!(!stalls(&memory, 0).await);

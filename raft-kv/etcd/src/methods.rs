@@ -1,4 +1,4 @@
-//! Which function answers which method.
+//! Routes each gRPC method of the etcd API to its handler.
 
 use std::future::ready;
 
@@ -7,13 +7,15 @@ use tokio::time::timeout_at;
 
 use crate::error::{self, NO_CONNECTION, NO_LEADER, REMOVED, Status};
 use crate::requests::Requests;
+use crate::stream::stream;
 use crate::unary::{once, read, read_if};
 use crate::{
     Answer, Call, WITHOUT_LEADER_MAX, keys, lease, login, maintenance, members, range, recipes,
-    stream, transaction, users, watch,
+    transaction, users, watch,
 };
 
-/// Whether a request may stay open for days. Such requests take no memory that short ones need.
+/// Whether a call of `method` may stay open for days. Such calls use the memory budget of streams,
+/// so that they cannot starve short requests.
 pub(crate) fn may_stay_open(method: &str) -> bool {
     matches!(
         method,
@@ -25,16 +27,17 @@ pub(crate) fn may_stay_open(method: &str) -> bool {
     )
 }
 
-/// The error for a request that this node has not begun, so that the client tries another one.
+/// Returns the error that makes a client retry `method` at another node. Only for a request that
+/// this node has not begun to execute.
 pub(crate) fn send_away(method: &str, why: Status) -> Status {
     match method.strip_prefix("etcdserverpb.KV/") {
-        // etcd's client for Go repeats a write only after exactly this text.
+        // etcd's Go client retries a write only after exactly this error text.
         Some("Put" | "DeleteRange" | "Txn" | "Compact") => NO_CONNECTION,
         _ => why,
     }
 }
 
-/// Calls the function for a method, if this node can serve it.
+/// Calls the handler of a gRPC method, if this node can serve it.
 pub(crate) fn dispatch(call: Call, method: &str, requests: Requests) -> Answer {
     // A removed member of etcd exits, and its clients use the others.
     if call.readability() == Readability::Removed {
@@ -46,7 +49,7 @@ pub(crate) fn dispatch(call: Call, method: &str, requests: Requests) -> Answer {
 
     let method = method.to_owned();
     Box::pin(async move {
-        // After a restart, clients may connect before the leader does. A refusal would end their
+        // After a restart, clients may connect before the leader does. A rejection would end their
         // watches for good.
         let until = call.front_end.started + WITHOUT_LEADER_MAX;
         let is_known = timeout_at(until, call.front_end.until_leader_is_known(true));
@@ -142,8 +145,8 @@ fn dispatch_users(call: Call, name: &str, requests: Requests) -> Answer {
     }
 }
 
-/// Calls the function for a method of the lock and election services. All of its errors have the
-/// same code.
+/// Calls the handler of a method of the Lock and Election services. As in etcd, all of their errors
+/// have the code `Unknown`.
 fn dispatch_recipe(call: Call, method: &str, requests: Requests) -> Answer {
     let answer = match method {
         "v3lockpb.Lock/Lock" => once(call, requests, recipes::lock),
@@ -158,7 +161,7 @@ fn dispatch_recipe(call: Call, method: &str, requests: Requests) -> Answer {
     Box::pin(async { answer.await.map_err(Status::of_recipe) })
 }
 
-/// Answers a request for a method that does not exist.
+/// Rejects a request for a method that is not supported.
 fn refuse(mut requests: Requests) -> Answer {
     Box::pin(async move {
         requests.discard().await;

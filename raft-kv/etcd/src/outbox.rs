@@ -1,8 +1,8 @@
-//! Lets the small messages of a stream share a chunk of the HTTP body, because HTTP/2 costs about
-//! as much for each chunk, whatever it contains.
+//! Coalesces the small messages of a stream into one chunk of the HTTP body, because the cost of an
+//! HTTP/2 chunk hardly depends on its size.
 //!
-//! A shared chunk is never larger than a message that needs no reservation. So a client that does
-//! not read holds no more memory than with single messages.
+//! A coalesced chunk is never larger than a message that needs no memory reservation. So a client
+//! that does not read holds no more memory than with single messages.
 
 use bytes::{Bytes, BytesMut};
 use prost::Message;
@@ -12,10 +12,11 @@ use crate::body::{HEAD_BYTES, SMALL_BYTES, put_frame};
 use crate::requests::Requests;
 use crate::watch_events::EventsResponse;
 
-/// Sends the messages of a stream in order. Call [`flush`](Self::flush) before waiting for more.
+/// Buffers and sends the messages of a stream, in order. Call [`flush`](Self::flush) before waiting
+/// for more messages.
 pub(crate) struct Outbox {
     replies: Replies,
-    /// False for JSON, whose clients expect one message in each chunk.
+    /// Whether messages may share a chunk. False for JSON, whose clients expect one per chunk.
     shares_chunks: bool,
     chunk: BytesMut,
 }
@@ -29,7 +30,7 @@ impl Outbox {
         }
     }
 
-    /// Adds a message. Waits while the client is behind.
+    /// Queues a message for sending. Waits while the client reads too slowly.
     pub(crate) async fn push(&mut self, message: &impl Message) {
         let length = message.encoded_len();
         if self.chunk.len() + HEAD_BYTES + length > SMALL_BYTES {
@@ -42,8 +43,8 @@ impl Outbox {
         put_frame(&mut self.chunk, message, length);
     }
 
-    /// Like [`push`](Self::push). But with gRPC, large events are not copied in advance, so a client
-    /// that reads slowly takes no memory from others.
+    /// Like [`push`](Self::push), but with gRPC, large events are not copied in advance. So a
+    /// client that reads slowly takes no memory from other clients.
     pub(crate) async fn push_events(&mut self, message: &EventsResponse) {
         if !self.shares_chunks || message.is_small() {
             return self.push(message).await;
@@ -53,10 +54,10 @@ impl Outbox {
         Box::pin(self.replies.send_lazily(message.chunks())).await;
     }
 
-    /// Sends the messages that were added.
+    /// Sends the buffered messages.
     pub(crate) async fn flush(&mut self) {
         if !self.chunk.is_empty() {
-            // A copy, because HTTP/2 limits the length of what waits, and not its capacity.
+            // Send a copy, because HTTP/2 limits the length of queued data, and not its capacity.
             let chunk = Bytes::copy_from_slice(&self.chunk);
             self.chunk.clear();
             self.replies.send_encoded(chunk).await;
@@ -71,7 +72,7 @@ mod tests {
     use super::*;
     use crate::body::frame;
 
-    /// The chunks in which messages of about these lengths are sent, and the single messages.
+    /// Sends messages of about these lengths. Returns the chunks sent, and each encoded message.
     async fn send(lengths: &[usize], shares_chunks: bool) -> (Vec<Bytes>, Vec<Bytes>) {
         let (messages, mut sent) = mpsc::channel(lengths.len());
         let memory = crate::memory::tests::memory();

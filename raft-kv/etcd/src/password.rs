@@ -1,7 +1,9 @@
-//! Passwords. The store only knows tokens, so a node derives a token from each password.
+//! Password authentication. The store only knows tokens, so a node derives a token from each
+//! password.
 //!
-//! The access document has the salt, and the hash of the token. A thief has to compute Argon2id for
-//! each guess. A client that knows the password gets the token when it logs in.
+//! The access document has the salt, and the hash of the token. An attacker who steals it has to
+//! compute Argon2id for each guess. A client that knows the password gets the token when it logs
+//! in.
 
 use std::collections::BTreeMap;
 use std::hash::{BuildHasher, RandomState};
@@ -27,7 +29,7 @@ const MEMORY_KIB: u32 = 19 * 1024;
 const PASSES: u32 = 2;
 const LANES: u32 = 1;
 
-/// The token for a new password. None if the password is empty.
+/// Derives the token for a new password, with a random salt. None if the password is empty.
 pub(crate) async fn new_token(
     call: &Call,
     user: &str,
@@ -38,9 +40,9 @@ pub(crate) async fn new_token(
     }
 
     let user = user.to_owned();
-    let turn = turn(call).await?;
+    let permit = turn(call).await?;
     let derived = spawn_blocking(move || {
-        let _turn = turn;
+        let _permit = permit;
         let mut salt = [0; 16];
         getrandom::fill(&mut salt).ok()?;
         let salt = u128::from_le_bytes(salt);
@@ -57,13 +59,14 @@ pub(crate) async fn new_token(
     token.ok_or(UNEXPECTED).map(Some)
 }
 
-/// The token of a user. None if the user has another password, or none.
+/// Verifies a user's password, and returns the token. None if the password is wrong, or the user
+/// has none.
 pub(crate) async fn check(
     call: &Call,
     user: String,
     password: String,
 ) -> Result<Option<Token>, Status> {
-    // Before the turn, which must not wait for another node.
+    // Catch up before taking the hashing permit, whose holder must not wait for another node.
     let _among_logins = call.front_end.passwords.accepted();
     call.learn_users().await?;
 
@@ -78,8 +81,8 @@ pub(crate) async fn check(
 }
 
 impl FrontEnd {
-    /// Derives the token of a password, with the salt that this node knows. It is valid only if the
-    /// password is right.
+    /// Derives the token of a password, with the salt that this node knows. The token is valid only
+    /// if the password is correct.
     async fn token_of(
         self: &Arc<Self>,
         user: String,
@@ -87,10 +90,11 @@ impl FrontEnd {
         from: Option<IpAddr>,
     ) -> Option<Token> {
         let accepted = self.passwords.accepted();
-        // Even a known password waits for its turn. Otherwise, guesses could be tried at any speed.
+        // Even a cached password waits for the permit. Otherwise, guesses could be tried at any
+        // speed.
         let turn = self.passwords.wait(from).await?;
 
-        // Also without a password, so that the time does not tell which users exist.
+        // Hash even if the user has no password, so that timing does not reveal which users exist.
         let salt = (self.clients.login().password_salt)(&user).unwrap_or_default();
         let attempt = (user.clone(), HMAC::mac(&password, salt.to_le_bytes()));
         if let Some(token) = lock(&accepted).get(&attempt) {
@@ -109,9 +113,9 @@ impl FrontEnd {
         derived.await.ok()?
     }
 
-    /// Replaces the password in a request for a page by the token that is derived from it. The page
-    /// checks that token like any other. This needs no leader, because metrics matter most without
-    /// one.
+    /// Replaces a password in the Basic authentication of a request for the web UI or the metrics
+    /// by its derived token, which the handler checks like any other. This needs no leader, because
+    /// metrics matter most without one.
     pub async fn replace_password(
         self: &Arc<Self>,
         headers: &mut HeaderMap,
@@ -133,16 +137,18 @@ impl FrontEnd {
     }
 }
 
-/// The tokens of right passwords, by the user and a hash of password and salt.
+/// A cache of the tokens of verified passwords, keyed by the user and an HMAC of password and salt.
 type Accepted = Mutex<BTreeMap<(String, [u8; 32]), Token>>;
 
-/// Anyone may try to log in, so passwords take at most one thread, and addresses take turns.
+/// Limits password hashing to one thread, with fair queueing by client address, because anyone may
+/// try to log in.
 pub(crate) struct Passwords {
     /// Addresses with the same hash share a queue.
     queues: [Semaphore; 64],
     hasher: RandomState,
     thread: Arc<Semaphore>,
-    /// The logins in progress hold this. So a quick hash of a password does not stay in memory.
+    /// The cache of verified passwords. Only logins in progress keep it alive, so that a fast hash
+    /// of a password does not stay in memory.
     accepted: Mutex<Weak<Accepted>>,
 }
 
@@ -156,8 +162,8 @@ impl Passwords {
         }
     }
 
-    /// The passwords that were right, for as long as any caller keeps the result. So all clients that
-    /// log in together with one password need one check.
+    /// Returns the cache of verified passwords, which lives as long as any caller keeps it. So
+    /// concurrent logins with one password need only one Argon2id hash.
     fn accepted(&self) -> Arc<Accepted> {
         let mut shared = lock(&self.accepted);
         let accepted = shared.upgrade().unwrap_or_default();
@@ -168,7 +174,7 @@ impl Passwords {
     async fn wait(&self, from: Option<IpAddr>) -> Option<OwnedSemaphorePermit> {
         let network = from.map(|from| match from.to_canonical() {
             IpAddr::V4(address) => address.to_bits().into(),
-            // A machine can use all addresses of such a network.
+            // One machine can use all addresses of a /64 network.
             IpAddr::V6(address) => address.to_bits() >> 64 << 64,
         });
         let queue = self.hasher.hash_one(network) as usize % self.queues.len();
@@ -177,14 +183,15 @@ impl Passwords {
     }
 }
 
-/// The thread has to hold the permit, because a client can cancel its request, but not the thread.
+/// Waits for the permit to hash a password, until the call's deadline. The hashing thread has to
+/// hold the permit, because a client can cancel its request, but not the thread.
 async fn turn(call: &Call) -> Result<OwnedSemaphorePermit, Status> {
-    let turn = timeout_at(
-        call.ends,
-        call.front_end.passwords.wait(call.connection.remote),
-    )
-    .await;
-    turn.ok().flatten().ok_or(TOO_MANY_REQUESTS)
+    let acquiring = call.front_end.passwords.wait(call.connection.remote);
+    timeout_at(call.ends, acquiring)
+        .await
+        .ok()
+        .flatten()
+        .ok_or(TOO_MANY_REQUESTS)
 }
 
 fn derive(user: &str, password: &str, salt: u128) -> Option<Token> {
@@ -219,7 +226,7 @@ mod tests {
         tokio::task::yield_now().await;
         assert_eq!(turns.thread.available_permits(), 0);
 
-        // Some of them may share the queue of the flood.
+        // Some of these addresses may hash to the queue of the flood.
         let mut served = 0;
         for last in 1..=8 {
             let turn = tokio::time::timeout(3 * hashed, turns.wait(address(last)));
@@ -228,7 +235,7 @@ mod tests {
         assert!(served >= 4, "{served}");
     }
 
-    /// The hash is that of the reference implementation of Argon2id.
+    /// The expected hash comes from the reference implementation of Argon2id.
     #[test]
     fn a_password_always_gives_the_same_token() {
         let token = derive("web", "secret", 7).unwrap();

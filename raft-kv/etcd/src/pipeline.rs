@@ -1,6 +1,6 @@
-//! Works on many requests of a stream at the same time, and returns their results in order.
+//! Executes the requests of a stream concurrently, and returns their results in order.
 //!
-//! So requests that wait for a confirmation share it, instead of taking a round trip each.
+//! So requests that wait for a quorum's confirmation share it, instead of taking a round trip each.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -16,21 +16,22 @@ use crate::error::Status;
 use crate::requests::Requests;
 
 /// The most requests that the streams of a connection have in progress, besides one of each stream.
-/// Other connections get their turn after these.
+/// Other connections wait for at most that many.
 pub(crate) const RUNNING_MAX: usize = 4096;
 
-/// The requests of a stream. `start` begins the work on one.
+/// Executes the requests of one stream concurrently. `start` creates the future for a request.
 pub(crate) struct Pipeline<R, S, F: Future> {
     requests: Requests,
     start: S,
     running: FuturesOrdered<F>,
-    /// See [`RUNNING_MAX`].
+    /// The connection's slots for requests in progress. See [`IN_FLIGHT_MAX`].
     window: Arc<Semaphore>,
-    /// What each running request holds. The stream has paid for one.
+    /// The slot and the memory of each running request. None for one that started alone, which the
+    /// stream's own reservation covers.
     held: VecDeque<Option<(OwnedSemaphorePermit, Permit)>>,
     /// The next request, while there is no capacity for it.
     waiting: Option<R>,
-    /// How the requests have ended. It counts after the results of all of them.
+    /// How the request stream has ended. It is reported after the results of all requests.
     end: Option<Result<(), Status>>,
 }
 
@@ -52,8 +53,8 @@ where
         }
     }
 
-    /// The next result. None if the client has sent all of its requests, and has all results.
-    /// Dropping the future loses nothing.
+    /// Returns the next result. None if the client has sent all of its requests, and has all
+    /// results. Cancel safe.
     pub(crate) async fn next(&mut self) -> Result<Option<T>, Status> {
         let result = loop {
             self.start_waiting();
@@ -80,7 +81,7 @@ where
         result.map(Some)
     }
 
-    /// Waits for something else. The requests that arrive meanwhile are kept.
+    /// Awaits `other`, and buffers the requests that arrive meanwhile.
     pub(crate) async fn receive_during<U>(&mut self, other: impl Future<Output = U>) -> U {
         self.requests.receive_during(other).await
     }

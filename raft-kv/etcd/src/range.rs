@@ -1,8 +1,8 @@
-//! Reads of keys. The store limits the size of its replies, and etcd does not. So a large answer is
-//! read in parts, all at one revision.
+//! The `Range` and `RangeStream` methods. The store limits the size of its replies, and etcd does
+//! not. So a large response is read in pages, all at one revision.
 //!
-//! gRPC sends the length of a message first. So the parts of a very large answer are read twice:
-//! to measure them, and to send them. The answer is never in memory as a whole.
+//! gRPC sends the length of a message first. So the pages of a very large response are read twice:
+//! to measure them, and to send them. The response is never in memory as a whole.
 
 use std::time::Duration;
 
@@ -29,29 +29,30 @@ use crate::proto::etcdserverpb::{RangeRequest, RangeResponse, RangeStreamRespons
 use crate::unary::{Response, hold};
 use crate::{Call, Replies, range_encoding, spawn_stream};
 
-/// The largest answer that has to be in memory as a whole, in bytes of keys and values.
+/// The limit on a response that has to be in memory as a whole, in bytes of keys and values.
 pub(crate) const READ_BYTES_MAX: usize = 64 << 20;
-/// Larger answers are sent in parts, in bytes.
+/// The largest `Range` response in key order that is buffered. Larger ones are sent page by page.
 const WHOLE_BYTES_MAX: usize = 8 << 20;
-/// The largest part: a reply of the store has 1 MiB, or one key-value.
+/// The largest page: a reply of the store has 1 MiB, or one key-value.
 const PART_BYTES_MAX: usize = VALUE_BYTES_MAX + 2 * KEY_BYTES_MAX;
-/// The most keys in the first message of a `RangeStream` that is not read in parts, as in etcd.
+/// The most keys in the first message of a `RangeStream` that is served from memory, as in etcd.
 const FIRST_KEYS_MAX: usize = 10;
-/// A further message of it ends when it has this many bytes of keys and values.
+/// The bytes of keys and values at which a later message of a `RangeStream` is full.
 const MESSAGE_BYTES: usize = 1 << 20;
 /// How long a stale read waits until this node has applied what its clients have seen.
 const APPLY_MAX: Duration = Duration::from_millis(100);
-/// How long this node may take for a part, before another one is asked.
+/// How long this node may take to read a page, before another node is asked.
 const PART_MAX: Duration = Duration::from_secs(1);
 
-/// Which node answers a read.
+/// The consistency of a read, which decides which node serves it.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Source {
-    /// This node, when it has applied the leader's commit index. If it lags, the leader.
+    /// This node serves the read once it has applied the leader's commit index. If it lags, the
+    /// leader does.
     Linearizable,
-    /// This node if it can, because it may be cut off from the others.
+    /// This node serves the read if it can, because it may be partitioned from the other nodes.
     Stale,
-    /// Only this node.
+    /// Only this node serves the read, from its local state.
     ThisNode,
 }
 
@@ -71,20 +72,21 @@ impl Source {
     ) -> Result<(Header, R::Reply), ReadError> {
         match self {
             Self::Linearizable => read(&call.client, query, false).await,
-            // In boxes, so that they do not enlarge the future of every read.
+            // Box these futures, so that they do not enlarge the future of every read.
             Self::ThisNode => Box::pin(read_first(&call.client, query, true)).await,
             Self::Stale => Box::pin(Self::read_stale(call, &call.client, query)).await,
         }
     }
 
-    /// Reads from [`Source::Stale`]. `local` has the time limit for this node, after which any node
-    /// is asked.
+    /// Executes a [`ReadMode::Stale`] read. `local` has the timeout for this node, after which any
+    /// node is asked.
     pub(crate) async fn read_stale<R: Readable>(
         call: &Call,
         local: &Client,
         query: R,
     ) -> Result<(Header, R::Reply), ReadError> {
-        // Another follower may be behind what this node had shown before its start.
+        // Until this node has caught up, read linearizably: another follower may be behind what
+        // this node had served before its restart.
         if call.readability() != Readability::Readable {
             tokio::select! {
                 answered = read(&call.client, query.clone(), false) => return answered,
@@ -92,8 +94,8 @@ impl Source {
             }
         }
 
-        // The leader may have answered a write that this node applies a moment later. The client
-        // expects to read it.
+        // The leader may have acknowledged a write that this node applies a moment later. The
+        // client expects to read that write.
         let soon = call.client.until(call.ends.min(Instant::now() + APPLY_MAX));
         for (client, has_seen) in [(&soon, true), (local, false)] {
             match read_first(client, query.clone(), has_seen).await {
@@ -106,14 +108,14 @@ impl Source {
     }
 }
 
-/// Reads the keys of a query in their order, one reply of the store at a time.
+/// Reads the keys of a query in key order, one page (one reply of the store) at a time.
 pub(crate) struct Parts {
     query: Query,
     source: Source,
-    /// The header and the count of the first reply. A client can watch the keys from its revision
+    /// The header and the count of the first page. A client can watch the keys from its revision
     /// on.
     first: Option<(Header, u64)>,
-    /// Whether to ask this node for further parts.
+    /// Whether to ask this node first for further pages.
     is_local: bool,
     /// The keys that are not read yet.
     rest: Option<KeyRange>,
@@ -135,20 +137,20 @@ impl Parts {
         }
     }
 
-    /// The next keys. None after the last ones.
+    /// Reads the next page. None after the last page.
     pub(crate) async fn next(&mut self, call: &Call) -> Result<Option<Vec<KeyValue>>, Status> {
         let Some(keys) = self.rest.take() else {
             return Ok(None);
         };
 
         let left = (self.query.limit != 0).then(|| self.query.limit - self.returned);
-        // The store filters only a limited number of keys, so that happens here.
+        // The store filters only a limited number of keys, so the front end applies the filters.
         let is_filtered = self.query.looks_at_all();
         let reverse = self.query.is_key_order_reversed();
         let part = Query {
             limit: match left {
                 Some(left) if !is_filtered => left,
-                // No limit.
+                // A limit of 0 means no limit.
                 _ => 0,
             },
             keys_only: self.query.keys_only,
@@ -166,7 +168,8 @@ impl Parts {
             let query = &self.query;
             kvs.retain(|kv| query.is_within_bounds(kv.create_revision, kv.mod_revision));
 
-            // A single slice would keep the whole reply in memory.
+            // Copy the keys that remain, because a single slice would keep the whole reply in
+            // memory.
             for kv in &mut kvs {
                 kv.key = Bytes::copy_from_slice(&kv.key);
                 kv.value = Bytes::copy_from_slice(&kv.value);
@@ -179,7 +182,7 @@ impl Parts {
                 self.rest = None;
                 self.more = true;
             }
-            // With a filter, only another key that passes it shows that there are more.
+            // With a filter, only another matching key shows that there are more.
             Some(left) if kvs.len() as u64 == left && !is_filtered => {
                 self.more = self.rest.take().is_some();
             }
@@ -190,7 +193,7 @@ impl Parts {
     }
 
     async fn read(&mut self, call: &Call, part: Query) -> Result<QueryReply, ReadError> {
-        // A revision is the same on every node, so the leader need not send further parts.
+        // A revision is the same on every node, so the leader need not send further pages.
         if self.first.is_some() && self.is_local {
             let client = call.client.timeout(PART_MAX);
             let mut answer = read_first(&client, part.clone(), false).await;
@@ -206,15 +209,15 @@ impl Parts {
 
         let (header, found) = self.source.read(call, part).await?;
         self.first.get_or_insert((header, found.count));
-        // All parts must show the same state.
+        // Pin the revision, because all pages must show the same state.
         if self.query.revision == 0 {
             self.query.revision = header.revision;
         }
         Ok(found)
     }
 
-    /// The first keys. If there are more, also waits for the turn of a large read. It keeps no keys
-    /// while it waits, and then returns none.
+    /// Reads the first page. If more pages follow, also acquires a permit for a large read. If it
+    /// has to wait for the permit, it drops the page, rewinds, and returns no keys.
     async fn begin<'a>(
         &mut self,
         call: &'a Call,
@@ -232,7 +235,7 @@ impl Parts {
         Ok((Vec::new(), call.large_read().await))
     }
 
-    /// The revision of all parts, after the first one is read.
+    /// Returns the revision of all pages. Valid after the first page is read.
     pub(crate) fn revision(&self) -> u64 {
         self.query.revision
     }
@@ -241,14 +244,14 @@ impl Parts {
         self.rest.is_none()
     }
 
-    /// Begins again, at the same revision.
+    /// Restarts at the first page, at the same revision.
     fn rewind(&mut self) {
         self.rest = Some(self.query.keys.clone());
         self.returned = 0;
         self.more = false;
     }
 
-    /// The answer with these keys, when all parts are read.
+    /// Builds the reply from these keys, after all pages are read.
     pub(crate) fn answer(&self, kvs: Vec<KeyValue>) -> (Header, QueryReply) {
         let (header, count) = self.first.unwrap_or_default();
         let more = self.more;
@@ -256,12 +259,12 @@ impl Parts {
     }
 }
 
-/// The response to a read of keys.
+/// The response to `Range` or `RangeStream`.
 pub(crate) enum Found {
     Whole(RangeResponse),
     /// All messages of a `RangeStream`.
     Several(Vec<RangeStreamResponse>),
-    /// The keys are read while they are sent.
+    /// A response whose pages are read while it is sent.
     InParts(Messages),
 }
 
@@ -294,14 +297,14 @@ impl Response for Found {
         let (sender, encoded) = mpsc::channel(messages.len());
         for message in &messages {
             let message = all.split_to(HEAD_BYTES + message.encoded_len());
-            // The channel has room for all of them.
+            // The channel has capacity for all messages.
             let _ = sender.try_send(Ok(Chunks::One(message)));
         }
         Messages::Stream(encoded)
     }
 }
 
-/// Answers `Range`.
+/// Serves `Range`.
 pub(crate) async fn range(call: Call, request: RangeRequest) -> Result<Found, Status> {
     let call = call.unhurried();
     let source = Source::of(&request);
@@ -350,14 +353,14 @@ async fn in_key_order(call: Call, mut parts: Parts) -> Result<Found, Status> {
     }
     drop((kvs, turn));
 
-    // One turn for each part, so that shorter lists do not wait for the end of this one.
+    // Take a permit for each page, so that shorter lists do not wait for the end of this one.
     loop {
         let _turn = call.large_read().await;
         let Some(part) = parts.next(&call).await? else {
             break;
         };
         bytes += only_keys(part).encoded_len();
-        // gRPC cannot send it, so reading the rest would only delay the error.
+        // gRPC cannot send more than 4 GiB, so reading the rest would only delay the error.
         u32::try_from(bytes).map_err(|_| MESSAGE_TOO_LARGE)?;
     }
 
@@ -371,7 +374,7 @@ async fn in_key_order(call: Call, mut parts: Parts) -> Result<Found, Status> {
     Ok(Found::InParts(Messages::Parts { first, rest }))
 }
 
-/// Answers `RangeStream`. Only the last message has the header and the count.
+/// Serves `RangeStream`. Only the last message has the header and the count.
 pub(crate) async fn range_stream(call: Call, request: RangeRequest) -> Result<Found, Status> {
     let call = call.unhurried();
     let source = Source::of(&request);
@@ -387,7 +390,7 @@ pub(crate) async fn range_stream(call: Call, request: RangeRequest) -> Result<Fo
     ];
     let query = query(request)?;
 
-    // As in etcd. Its clients then use `Range`.
+    // As in etcd, reject sorting and filters. etcd's clients then fall back to `Range`.
     if !is_in_default_order {
         return Err(STREAM_ORDER);
     }
@@ -417,7 +420,7 @@ pub(crate) async fn range_stream(call: Call, request: RangeRequest) -> Result<Fo
     Ok(Found::InParts(Messages::Stream(messages)))
 }
 
-/// Splits an answer that is in memory into the messages of a `RangeStream`.
+/// Splits a reply that is in memory into the messages of a `RangeStream`.
 fn in_messages(call: &Call, (header, mut found): (Header, QueryReply)) -> Found {
     let mut responses = Vec::new();
     let mut bytes = 0;
@@ -440,7 +443,7 @@ fn stream_message(response: RangeResponse) -> RangeStreamResponse {
     }
 }
 
-/// Reads all parts from the first one on, as fast as the client takes them.
+/// Reads and sends all pages from the first one on, as fast as the client receives them.
 async fn send_parts<M: Message>(
     call: &Call,
     parts: &mut Parts,
@@ -450,7 +453,7 @@ async fn send_parts<M: Message>(
 ) -> Result<(), Status> {
     parts.rewind();
     loop {
-        // Before the turn, because only clients that read can free this memory.
+        // Reserve before taking the permit, because only clients that read can free this memory.
         let memory = replies.memory.reserve(PART_BYTES_MAX).await;
         let turn = call.large_read().await;
         let Some(kvs) = parts.next(call).await? else {
@@ -463,7 +466,7 @@ async fn send_parts<M: Message>(
     }
 }
 
-/// Answers a query in memory, up to [`READ_BYTES_MAX`].
+/// Reads the whole result of a query into memory, up to [`IN_MEMORY_BYTES_MAX`].
 pub(crate) async fn read_all(
     call: &Call,
     query: &Query,
@@ -500,7 +503,7 @@ pub(crate) async fn read_all(
     Ok((header, found))
 }
 
-/// Lets the store sort and filter. None if the query does neither, if its answer exceeds one reply,
+/// Lets the store sort and filter. None if the query does neither, if its result exceeds one reply,
 /// or if the store would have to visit too many keys.
 async fn by_store(
     call: &Call,
@@ -520,8 +523,8 @@ async fn by_store(
     }
 }
 
-/// A compaction can overtake a read of the newest revision. Clients of etcd do not expect that, but
-/// they repeat a read after this error.
+/// Makes the error "compacted" retryable if a compaction has overtaken a read of the latest
+/// revision. etcd's clients do not expect "compacted" for such a read.
 pub(crate) fn interrupted(error: Status, is_now: bool) -> Status {
     if is_now && error == COMPACTED {
         COMPACTED_MEANWHILE
@@ -530,7 +533,7 @@ pub(crate) fn interrupted(error: Status, is_now: bool) -> Status {
     }
 }
 
-/// The bytes of the keys and values.
+/// Returns the total size of the keys and values, in bytes.
 pub(crate) fn size(kvs: &[KeyValue]) -> usize {
     kvs.iter().map(|kv| kv.key.len() + kv.value.len()).sum()
 }

@@ -1,5 +1,5 @@
-//! Encodes the response to a range. Lists are most of the work for Kubernetes, and the general code
-//! of `prost` needs three times as long for each key.
+//! A hand-written protobuf encoder for `RangeResponse`. Lists are most of the work for Kubernetes,
+//! and the general code of `prost` needs three times as long for each key.
 
 use bytes::Bytes;
 use prost::Message;
@@ -8,12 +8,12 @@ use prost::encoding::WireType;
 use crate::body::{HEAD_BYTES, put_frame};
 use crate::proto::etcdserverpb::{KeyValue, RangeResponse};
 
-/// The number of `RangeResponse::kvs` in etcd's definition.
+/// The field number of `RangeResponse::kvs` in etcd's protobuf definition.
 const KVS_FIELD: u8 = 2;
 
-/// Like [`frame_of_length`](crate::body::frame_of_length).
+/// Encodes a `RangeResponse` for gRPC. `length` must be its encoded length.
 pub(crate) fn frame(mut response: RangeResponse, length: usize) -> Bytes {
-    // Fields may come in any order.
+    // Protobuf allows fields in any order, so the key-values go last.
     let kvs = std::mem::take(&mut response.kvs);
     let mut out = Vec::with_capacity(HEAD_BYTES + length);
     put_frame(&mut out, &response, length);
@@ -30,7 +30,7 @@ pub(crate) fn frame(mut response: RangeResponse, length: usize) -> Bytes {
     assert_eq!(
         out.len(),
         HEAD_BYTES + length,
-        "the head has another length"
+        "the length in the gRPC prefix differs from the encoded length"
     );
     out.into()
 }
@@ -58,7 +58,7 @@ fn put_number(out: &mut Vec<u8>, field: u8, number: i64) {
     }
 }
 
-/// Adds the tag of a field below 16, and a number: its value or its length.
+/// Appends the tag of a field whose number is below 16, and a varint: its value or its length.
 #[inline]
 fn put_field(out: &mut Vec<u8>, field: u8, wire_type: WireType, mut number: u64) {
     out.push(field << 3 | wire_type as u8);

@@ -1,5 +1,5 @@
-//! Locks and elections on behalf of clients. They follow the recipe of [`raft_kv_client::Lock`],
-//! with the keys of etcd's Go clients, so all of them exclude each other.
+//! The Lock and Election services. They follow the recipe of [`raft_kv_client::Lock`], with the
+//! keys of etcd's Go clients, so all three exclude each other.
 //!
 //! As in etcd, two calls with the same name and lease share a key, so both hold the lock.
 //!
@@ -31,10 +31,10 @@
 //!
 //! # Release
 //!
-//! The deletion of an `Unlock` or `Resign` may be delayed too, until its client has given up and has
-//! acquired the lock again. That later call has written the key (rule 1). So each attempt spares
-//! writes after the revision that its node knew. If it meets one, another attempt follows, but only
-//! while the call lasts.
+//! The deletion of an `Unlock` or `Resign` may be delayed too, until its client has given up and
+//! has acquired the lock again. That later call has written the key (rule 1). So each attempt to
+//! delete spares writes after the revision that its node knew. If it meets such a write, another
+//! attempt follows, but only while the call lasts.
 
 use std::future::pending;
 use std::time::Duration;
@@ -64,7 +64,7 @@ use crate::proto::v3electionpb::{
 use crate::proto::v3lockpb::{LockRequest, LockResponse, UnlockRequest, UnlockResponse};
 use crate::{Call, Replies, Requests};
 
-/// The time to live of a lease for a client that brings none, in seconds.
+/// The time to live of the lease that is granted to a client that brings none.
 const TTL: i64 = 60;
 /// The pause after a failed renewal or read.
 const PAUSE: Duration = Duration::from_millis(500);
@@ -73,11 +73,12 @@ const PAUSE: Duration = Duration::from_millis(500);
 struct QueuedKey {
     client: Client,
     contender: Contender,
-    /// The state in which the client has entered the queue.
+    /// The header of the write with which the client entered the queue.
     entered: Header,
-    /// The value of the key at that time.
+    /// The value of the key when the client entered the queue.
     value: Bytes,
-    /// Whether this call or another one may have returned the key as acquired.
+    /// Whether the key must not be deleted on drop, because this call or another one may have
+    /// returned it as acquired.
     is_kept: bool,
     /// Delays a graceful stop of the node until the key is kept or deleted.
     draining: watch::Receiver<bool>,
@@ -111,7 +112,7 @@ impl QueuedKey {
         self.reached(renewals.clone()).await?;
         if self.contender.position().is_rewritten() {
             self.rewrite().await?;
-            // The lease may have expired while the reply was on its way.
+            // Check again, because the lease may have expired while the reply was on its way.
             self.reached(renewals).await?;
         }
         Ok(())
@@ -137,14 +138,15 @@ impl QueuedKey {
             let position = self.contender.position();
             match position.turn(renewal.remaining()) {
                 Turn::Acquired if position.seen() >= renewal.revision => return Ok(()),
-                // The lease may have ended with this key since, and the client may have granted
-                // it again with the same id. Then the renewal says nothing about the key.
+                // The lease may have expired with this key since the key was seen, and the client
+                // may have granted it again with the same id. Then the renewal says nothing about
+                // the key.
                 Turn::Acquired => self.contender.forget(),
                 Turn::Lost if position.is_gone() && position.is_rewritten() => {
                     return Err(SHARED_KEY_DELETED);
                 }
                 Turn::Lost if position.is_gone() => return Err(NO_SUCH_LEASE),
-                // If the lease may have ended, its next renewal tells.
+                // If the lease may have expired, its next renewal tells whether it has.
                 Turn::Lost | Turn::Waiting => {}
             }
 
@@ -163,7 +165,7 @@ impl QueuedKey {
     }
 }
 
-/// What the last renewal of a lease has proven.
+/// The guarantees from the last successful renewal of a lease.
 #[derive(Clone, Copy, Default)]
 struct Renewal {
     /// Until when the lease certainly exists. None before the first renewal.
@@ -179,7 +181,7 @@ impl Renewal {
     }
 }
 
-/// Renews a lease until it is gone.
+/// Renews a lease periodically. Returns when the lease has expired or is revoked.
 async fn keep_alive(client: &Client, lease: LeaseId, renewals: watch::Sender<Renewal>) {
     loop {
         let requested_at = Instant::now();
@@ -190,7 +192,7 @@ async fn keep_alive(client: &Client, lease: LeaseId, renewals: watch::Sender<Ren
                     lease_end: Some(requested_at + less_margin(ttl)),
                     revision: header.revision,
                 });
-                // Early enough to try again if a renewal fails.
+                // Renew early enough to try again if a renewal fails.
                 sleep_until(requested_at + ttl / 3).await;
             }
             Err(ReadError::Refused(RequestError::App(KvError::NoSuchLease))) => return,
@@ -199,7 +201,7 @@ async fn keep_alive(client: &Client, lease: LeaseId, renewals: watch::Sender<Ren
     }
 }
 
-/// Puts a client's key into a queue, or rewrites it there (rule 1).
+/// Puts a client's key into the queue of a lock or an election, or rewrites it there (rule 1).
 async fn enter(call: Call, name: Bytes, lease: i64, value: Bytes) -> Result<QueuedKey, Status> {
     // Subscribe first, so that a stop after the check waits for this call.
     let draining = call.front_end.draining.subscribe();
@@ -228,7 +230,7 @@ async fn enter(call: Call, name: Bytes, lease: i64, value: Bytes) -> Result<Queu
         Some(Entered::Taken { .. } | Entered::OtherLimit { .. }) | None => return Err(UNEXPECTED),
     };
 
-    // The client may wait for as long as it likes.
+    // Remove the deadline, because the client may wait for the lock for as long as it likes.
     let client = call.lasting().client;
     Ok(QueuedKey {
         // Another call with the same lease may hold the lock (rule 2).
@@ -241,18 +243,20 @@ async fn enter(call: Call, name: Bytes, lease: i64, value: Bytes) -> Result<Queu
     })
 }
 
-/// Enters a queue, and waits until the client's key is the first. The caller has to keep the key.
+/// Enters the queue of a lock or an election, and waits until the client's key is the first. The
+/// caller has to set `is_kept`, or dropping the key deletes it.
 async fn acquire(
     call: &Call,
     name: &Bytes,
     lease: i64,
     value: &Bytes,
 ) -> Result<(Header, QueuedKey), Status> {
-    // A task, because the client may leave before the answer comes. Then the task drops the
-    // `QueuedKey`, which deletes the key.
+    // Spawn a task, because the client may disconnect before the reply arrives. Then the task drops
+    // the `QueuedKey`, which deletes the key.
     let entered = tokio::spawn(enter(call.clone(), name.clone(), lease, value.clone()));
     let mut queued = entered.await.map_err(|_| UNEXPECTED)??;
-    // As in etcd, the client itself knows how long its lease lasts.
+    // As in etcd, a free lock is acquired without a renewal: the client knows how long its lease
+    // lasts.
     if queued.contender.position().has_turn() {
         return Ok((queued.entered, queued));
     }
@@ -321,7 +325,8 @@ pub(crate) async fn unlock(call: Call, request: UnlockRequest) -> Result<UnlockR
     })
 }
 
-/// Deletes a key if the conditions hold, but never a write that comes after the end of the call.
+/// Deletes the key of a lock or an election if the conditions hold. Never deletes a version of the
+/// key that is written after the call has ended.
 async fn release(call: &Call, key: &Bytes, conditions: Vec<Condition>) -> Result<Header, Status> {
     let mut known = call.known_revision().await;
     loop {
@@ -359,7 +364,7 @@ pub(crate) async fn campaign(
     let CampaignRequest { name, lease, value } = request;
     let (mut header, mut queued) = acquire(&call, &name, lease, &value).await?;
 
-    // The time for the first requests may be over.
+    // The call's deadline may have passed during the campaign.
     let call = call.lasting();
     let leader = LeaderKey {
         name,
@@ -426,7 +431,7 @@ pub(crate) async fn proclaim(
 
 pub(crate) async fn resign(call: Call, request: ResignRequest) -> Result<ResignResponse, Status> {
     let leader = request.leader.ok_or(LEADER_NOT_PROVIDED)?;
-    // As in etcd, it is no error if the client does not lead any more.
+    // As in etcd, resigning is no error if the client does not lead any more.
     let header = release(&call, &leader.key, still_leads(&leader)?).await?;
     Ok(ResignResponse {
         header: call.header(&header, header.revision),
@@ -443,7 +448,7 @@ pub(crate) async fn leader(call: Call, request: LeaderRequest) -> Result<LeaderR
     })
 }
 
-/// Reports each leader, and each new value of a leader.
+/// Serves `Observe`: streams each leader of an election, and each new value of a leader.
 pub(crate) async fn observe(
     call: Call,
     mut requests: Requests,
@@ -454,7 +459,7 @@ pub(crate) async fn observe(
     loop {
         let leader = match observer.next().await {
             Ok(Some(leader)) => leader,
-            // Without leaders, or without their history, wait for the next one.
+            // If there is no leader, or the history is compacted, wait for the next leader.
             Ok(None) | Err(WatchError::Compacted { .. }) => continue,
             // An outage does not end the stream.
             Err(WatchError::Unavailable(_)) => {
@@ -484,7 +489,7 @@ mod tests {
     /// The revision at which the key was last seen.
     const SEEN: Revision = 5;
 
-    /// A key that was the first of its queue at [`SEEN`]. Its client reaches no node.
+    /// Returns a key that was the first of its queue at [`SEEN`]. Its client reaches no node.
     fn first_key() -> QueuedKey {
         let entry = Entry {
             name: "job".into(),

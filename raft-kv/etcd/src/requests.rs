@@ -1,8 +1,8 @@
-//! Takes the messages from the body of an HTTP request: as gRPC sends them, or as JSON documents.
+//! Decodes the messages in the body of an HTTP request, from gRPC or from JSON.
 //!
-//! What arrives is always read. If it stayed in HTTP/2, it would fill the window that all requests
-//! of a connection share, and many small frames would close the connection. So a request without
-//! memory fails, and does not wait.
+//! Incoming data is always read. If it stayed in HTTP/2, it would fill the flow-control window that
+//! all requests of a connection share, and many small frames would close the connection. So a
+//! request that gets no memory fails, and does not wait.
 
 use std::future::{poll_fn, ready};
 use std::pin::{Pin, pin};
@@ -26,45 +26,48 @@ use crate::error::{
 use crate::login::Agent;
 use crate::{discard, json};
 
-/// The largest request. The largest command of the store fits, also as Base64. As many bytes of a
-/// stream may wait, which are about 200,000 renewals.
+/// The size limit of a request. The largest command of the store fits, also as Base64. It also
+/// limits the unprocessed bytes of a stream, where it is enough for about 200,000 lease renewals.
 const REQUEST_BYTES_MAX: usize = 3 << 20;
-/// The largest message of a stream. Such messages contain two keys at most.
+/// The size limit of a request message in a stream. Such messages contain two keys at most.
 const STREAM_MESSAGE_BYTES_MAX: usize = 64 << 10;
-/// Larger requests in JSON are decoded on another thread.
+/// The size above which a JSON request is decoded on a blocking thread.
 const LARGE_DOCUMENT_BYTES: usize = 64 << 10;
-/// Larger gRPC requests are decoded on another thread. Decoding gRPC copies no values.
+/// The size above which a gRPC request is decoded on a blocking thread. Decoding gRPC copies no
+/// values.
 const LARGE_MESSAGE_BYTES: usize = 128 << 10;
 /// The buffer of a request grows by up to this factor, so that a large value is seldom moved.
 const GROWTH_MAX: usize = 8;
 /// How long a request, or a message of a stream, may take to arrive.
 const ARRIVAL_MAX: Duration = Duration::from_secs(30);
 
-/// The messages of a request.
+/// Receives the body of an HTTP request, and decodes its messages.
 pub(crate) struct Requests {
     body: Incoming,
     format: Format,
     received: BytesMut,
     is_ended: bool,
     bytes_max: usize,
-    /// Checks a message before it is decoded.
+    /// Validates an encoded message before it is decoded.
     pub(crate) check: fn(&[u8]) -> Result<(), Status>,
-    /// Whether the request may wait for as long as its client likes, as for a lock.
+    /// Whether the call may stay open for as long as its client likes, as when it waits for a lock.
     pub(crate) may_stay_open: bool,
     account: Account,
     agent: Arc<Agent>,
-    /// The memory of a large request, until it is answered.
+    /// The memory reserved for a large request, until its response is ready.
     held: Option<Permit>,
-    /// The length of the only message, after it was taken.
+    /// The length of the message of a unary request, once it has been received.
     only_bytes: usize,
-    /// Whether the messages are taken one by one.
+    /// Whether the body is read as a stream of messages.
     is_stream: bool,
-    /// An error of [`receive_during`](Self::receive_during), for the next message.
+    /// An error from [`receive_during`](Self::receive_during), to report after the buffered
+    /// messages.
     failed: Option<Status>,
 }
 
 impl Requests {
-    /// Large messages take their memory from `account`. `agent` acts for their sender.
+    /// Creates a reader for `body`. Large messages reserve their memory from `account`, and are
+    /// decoded under the limits of `user`.
     pub(crate) fn new(body: Incoming, format: Format, account: Account, agent: Arc<Agent>) -> Self {
         Self {
             body,
@@ -91,27 +94,27 @@ impl Requests {
         &self.account
     }
 
-    /// The length of the message that [`only`](Self::only) has returned, if that is large and will
-    /// be answered soon.
+    /// Returns the length of the message from [`read_unary`](Self::read_unary), if it is large and
+    /// the call is not long-lived.
     pub(crate) fn large_bytes(&self) -> Option<usize> {
         (self.only_bytes > SMALL_BYTES && !self.may_stay_open).then_some(self.only_bytes)
     }
 
-    /// Refuses requests that need a reservation.
+    /// Lowers the size limit, so that requests that would need a memory reservation are rejected.
     pub(crate) fn only_small(&mut self) {
         self.bytes_max = SMALL_BYTES - HEAD_BYTES;
     }
 
-    /// The only message of the request.
+    /// Receives and decodes the single message of a unary request.
     pub(crate) async fn only<R: Message + Default + 'static>(&mut self) -> Result<R, Status> {
-        // Usually all of it has arrived, and no timer is necessary.
+        // Usually the whole body has arrived, and no timer is necessary.
         while !self.is_ended
             && let Some(frame) = self.arrived().await
         {
             self.add(frame).await?;
         }
         if !self.is_ended {
-            // A client that sends slowly would keep its memory from others.
+            // Without a timeout, a slow client would keep its memory from other clients.
             let arrival = Box::pin(timeout(ARRIVAL_MAX, self.receive_all()));
             arrival.await.map_err(|_| TIMED_OUT)??;
         }
@@ -138,10 +141,10 @@ impl Requests {
             return decode();
         }
 
-        // This takes milliseconds, in which all others would have to wait.
+        // Decoding takes milliseconds, which would block all other tasks of the thread.
         let permit = self.agent.decoding.clone().acquire_owned().await;
-        // A client can cancel its request, but not this thread, which needs its permit and its
-        // space until it is done.
+        // A client can cancel its request, but not the decoding thread, which needs its permit and
+        // its memory until it is done.
         let held = self.held.take();
         let decoding = spawn_blocking(move || (decode(), held, permit));
         let (decoded, held, _permit) = decoding.await.map_err(|_| STOPPING)?;
@@ -149,9 +152,10 @@ impl Requests {
         decoded
     }
 
-    /// The next message of a stream. None if the client has sent all of them.
+    /// Receives and decodes the next message of a stream. None if the client has sent all of them.
     pub(crate) async fn next<R: Message + Default>(&mut self) -> Result<Option<R>, Status> {
-        // Newer messages must not stay in HTTP/2 while the older ones last.
+        // Drain HTTP/2 first, so that newer messages do not wait there while older ones are
+        // buffered.
         self.receive_during(ready(())).await;
 
         let mut ends = Instant::now() + ARRIVAL_MAX;
@@ -189,7 +193,7 @@ impl Requests {
             if self.is_ended {
                 return Ok(None);
             }
-            // Only a part of one message is left.
+            // The buffer now holds only an incomplete message.
             if self.received.len() > STREAM_MESSAGE_BYTES_MAX {
                 return Err(REQUEST_TOO_LARGE);
             }
@@ -204,27 +208,27 @@ impl Requests {
         }
     }
 
-    /// Receives the messages of a stream while the caller waits for something else. They come
-    /// first, so that they are also taken while the caller never has to wait.
+    /// Awaits `other`, and buffers the messages of the stream meanwhile. The body is polled first,
+    /// so that it is also read if `other` is ready at once.
     pub(crate) async fn receive_during<T>(&mut self, other: impl Future<Output = T>) -> T {
         self.is_stream = true;
         let receiving = async {
             while !self.is_ended {
                 if let Err(error) = self.receive().await {
-                    // For `next`, so that the work in progress ends first.
+                    // `next` reports the error later, so that the work in progress ends first.
                     self.failed.get_or_insert(error);
                 }
             }
         };
 
-        // `tokio::select!` polls no branch when the task has used up its turn.
+        // `tokio::select!` would poll no branch once the task has exhausted its cooperative budget.
         match select(pin!(receiving), pin!(other)).await {
             Either::Left(((), other)) => other.await,
             Either::Right((done, _)) => done,
         }
     }
 
-    /// Waits until the request has arrived, without looking at its messages.
+    /// Reads and discards the rest of the body.
     pub(crate) async fn discard(&mut self) {
         discard(&mut self.body).await;
     }
@@ -236,7 +240,7 @@ impl Requests {
         Ok(())
     }
 
-    /// Waits for the next part of the body, and takes all parts that have arrived.
+    /// Waits for the next frame of the body, and buffers all frames that have arrived.
     async fn receive(&mut self) -> Result<(), Status> {
         let mut part = Some(self.body.frame().await);
         while let Some(frame) = part {
@@ -250,7 +254,7 @@ impl Requests {
         Ok(())
     }
 
-    /// The next part of the body, if it is there.
+    /// Polls the body once. None if neither a frame nor the end of the body has arrived.
     async fn arrived(&mut self) -> Option<Option<Result<Frame<Bytes>, hyper::Error>>> {
         let poll = |context: &mut Context<'_>| match Pin::new(&mut self.body).poll_frame(context) {
             Poll::Ready(frame) => Poll::Ready(Some(frame)),
@@ -272,7 +276,7 @@ impl Requests {
             self.is_ended = true;
             Status::invalid(error)
         })?;
-        // Trailers have no meaning in a request. Nor has the rest of a stream that has failed.
+        // Ignore trailers, which have no meaning in a request, and the rest of a failed stream.
         let (Ok(data), None) = (frame.into_data(), &self.failed) else {
             return Ok(());
         };
@@ -288,7 +292,7 @@ impl Requests {
 
         let bytes = self.bytes_to_reserve(bytes, &data);
         if bytes > SMALL_BYTES && !self.held.as_ref().is_some_and(|held| held.covers(bytes)) {
-            // Given back first, because the next permit includes these bytes.
+            // Release the old permit first, because the new one includes its bytes.
             self.held = None;
             self.held = self.account.try_take(bytes);
             if self.held.is_none() {
@@ -301,7 +305,7 @@ impl Requests {
         Ok(())
     }
 
-    /// Drops what has arrived, and returns the error after which the client sends it again.
+    /// Drops the buffered data, and returns the overload error after which the client retries.
     fn overloaded(&mut self) -> Status {
         self.received = BytesMut::new();
         self.held = None;
@@ -312,7 +316,7 @@ impl Requests {
         }
     }
 
-    /// The size of the buffer when `bytes` have arrived, and `last` is their last part. A client
+    /// Returns the buffer size to reserve once `bytes` have arrived, ending with `last`. A client
     /// cannot take much memory by only announcing a large message.
     fn bytes_to_reserve(&self, bytes: usize, last: &[u8]) -> usize {
         let start = if self.received.is_empty() {
@@ -334,9 +338,9 @@ impl Requests {
     }
 }
 
-/// Takes a gRPC message, if all of it has arrived.
+/// Removes the first gRPC message from the buffer, if it has arrived completely.
 fn take_frame(received: &mut BytesMut, bytes_max: usize) -> Result<Option<Bytes>, Status> {
-    // A frame begins with a flag and its length (gRPC over HTTP/2).
+    // A gRPC message begins with a compression flag and its length (gRPC over HTTP/2).
     let Some((&[is_compressed, a, b, c, d], rest)) = received.split_first_chunk() else {
         return Ok(None);
     };

@@ -1,4 +1,4 @@
-//! Runs the methods that answer with a stream of messages. Each has a task of its own.
+//! Runs the gRPC methods that respond with a stream of messages. Each call has its own task.
 
 use std::convert::Infallible;
 
@@ -12,10 +12,10 @@ use crate::memory::Memory;
 use crate::requests::Requests;
 use crate::{Answer, Call};
 
-/// The messages of a stream that wait for the client.
+/// The most response messages of a stream that are queued for the client.
 const WAITING_MAX: usize = 16;
 
-/// Sends the messages of a stream.
+/// Sends the response messages of a stream.
 #[derive(Clone)]
 pub(crate) struct Replies {
     pub(crate) messages: mpsc::Sender<Result<Chunks, Status>>,
@@ -23,7 +23,8 @@ pub(crate) struct Replies {
 }
 
 impl Replies {
-    /// Waits until there is space for the message.
+    /// Encodes and queues a message. Waits for capacity in the queue, and for memory if it is
+    /// large.
     pub(crate) async fn send(&self, message: &impl Message) {
         let length = message.encoded_len();
         if length <= SMALL_BYTES {
@@ -40,8 +41,8 @@ impl Replies {
         let _ = self.messages.send(Ok(Chunks::One(message))).await;
     }
 
-    /// Sends a large message as fast as the client reads. Returns when its last chunk is made, so
-    /// that a stream refers to the values of only one such message.
+    /// Sends a large message as fast as the client reads. Returns when its last chunk is encoded,
+    /// so that a stream keeps the values of only one such message alive.
     pub(crate) async fn send_lazily(
         &self,
         mut chunks: impl Iterator<Item = Bytes> + Send + 'static,
@@ -58,7 +59,7 @@ impl Replies {
     }
 }
 
-/// Answers a request whose messages are a stream too.
+/// Serves a call whose request and response are both streams.
 pub(crate) fn stream<F>(
     call: Call,
     requests: Requests,
@@ -75,8 +76,9 @@ where
     Box::pin(std::future::ready(messages))
 }
 
-/// Starts a stream, which ends with the method or when the client leaves. `waiting_max` messages
-/// can wait for the client, and the large ones take `memory`.
+/// Spawns the task of a response stream, which ends when `method` returns or the client
+/// disconnects. Up to `queue_capacity` messages wait for the client, and large ones reserve from
+/// `memory`.
 pub(crate) fn spawn_stream<F>(
     call: Call,
     memory: Memory,
@@ -92,14 +94,14 @@ where
         messages: replies.clone(),
         memory,
     };
-    // In a box, or the task would have room for two copies of it.
+    // Box the future, or the task would be large enough for two copies of it.
     let serving = Box::pin(method(call.clone(), sender));
 
     tokio::spawn(async move {
         let mut closing = call.connection.closing.clone();
         let ended = tokio::select! {
             ended = serving => ended,
-            // The client has left.
+            // The client has disconnected or canceled the call.
             () = replies.closed() => return,
             _ = closing.changed() => Err(STOPPING),
             true = call.is_removed_later() => Err(REMOVED),
@@ -107,7 +109,7 @@ where
             () = call.token_ended() => Err(INVALID_TOKEN),
         };
         if let Err(error) = ended {
-            // After the messages that are still in the queue, so the client gets those first.
+            // Queue the error behind the pending messages, so that the client gets those first.
             let _ = replies.send(Err(error)).await;
         }
     });

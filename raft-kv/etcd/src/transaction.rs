@@ -1,4 +1,4 @@
-//! Transactions. All rules that etcd checks before it applies a transaction are checked here.
+//! The `Txn` method. It checks all rules that etcd checks before it applies a transaction.
 
 use std::collections::BTreeSet;
 use std::ops::Bound;
@@ -28,15 +28,15 @@ use crate::proto::etcdserverpb::{
 };
 use crate::range::{READ_BYTES_MAX, Source, interrupted, read_all, size};
 
-/// The most comparisons, and the most steps in each branch.
+/// The most comparisons of a transaction, and the most steps in each of its branches.
 const OPERATIONS_MAX: usize = 128;
-/// The deepest nesting that the store accepts. etcd has no such limit.
+/// The deepest nesting of transactions that the store accepts. etcd has no such limit.
 const DEPTH_MAX: usize = 8;
 /// The most comparisons and steps in a transaction and all nested ones.
 const PARTS_MAX: usize = 4096;
 
-/// Checks the number of comparisons and steps in an encoded transaction. An empty one has 2 bytes
-/// there, and needs 128 when it is decoded.
+/// Limits the number of comparisons and steps in a transaction before it is decoded. An empty one
+/// takes 2 bytes on the wire, and 128 bytes when it is decoded.
 pub(crate) fn check_size(transaction: &[u8]) -> Result<(), Status> {
     let mut transactions = vec![transaction];
     let mut parts = 0;
@@ -47,7 +47,7 @@ pub(crate) fn check_size(transaction: &[u8]) -> Result<(), Status> {
                 return Err(TOO_MANY_OPERATIONS);
             }
             while let Some((field, nested)) = next_field(&mut part) {
-                // `request_txn` of a step. In a comparison, it is a number.
+                // Field 4 of a step is `request_txn`. In a comparison, field 4 is a number.
                 if field == 4 {
                     transactions.push(nested);
                 }
@@ -57,8 +57,8 @@ pub(crate) fn check_size(transaction: &[u8]) -> Result<(), Status> {
     Ok(())
 }
 
-/// Takes the first field of a message: its number, and its bytes if it is not a number. None at the
-/// end, or if decoding the message will fail here.
+/// Consumes the first field of a protobuf message. Returns its number and, if it is
+/// length-delimited, its bytes. None at the end, or if the field is malformed.
 fn next_field<'a>(message: &mut &'a [u8]) -> Option<(u32, &'a [u8])> {
     let (field, kind) = decode_key(message).ok()?;
     let length = match kind {
@@ -77,14 +77,14 @@ pub(crate) fn is_read_only(request: &TxnRequest) -> bool {
     requested_steps(request).all(|step| matches!(step, Some(Request::RequestRange(_))))
 }
 
-/// Whether any node may answer a transaction from its own state. It must have reads, and nothing
-/// but reads that allow this. One that only compares has not asked for it.
+/// Whether any node may serve a transaction from its local state. That requires at least one step,
+/// and that all steps are serializable reads. A transaction that only compares has not opted in.
 fn is_serializable(request: &TxnRequest) -> bool {
     let allows = |step: &_| matches!(step, Some(Request::RequestRange(read)) if read.serializable);
     requested_steps(request).all(allows) && requested_steps(request).next().is_some()
 }
 
-/// The steps of both branches, and those of nested transactions.
+/// Iterates over the steps of both branches, including those of nested transactions.
 fn requested_steps(request: &TxnRequest) -> impl Iterator<Item = &Option<Request>> {
     let mut steps = request.success.iter().chain(&request.failure);
     let mut nested = Vec::new();
@@ -113,7 +113,8 @@ pub(crate) async fn txn(call: Call, request: TxnRequest) -> Result<TxnResponse, 
 
     // Within a transaction, the store can only read the newest state.
     if let Some(revisions) = old_revisions(&transaction) {
-        // A transaction with an impossible read must change nothing.
+        // Check the revisions first: a transaction that reads a compacted or future revision must
+        // change nothing.
         let exists = |revision| {
             let nothing = Query {
                 revision,
@@ -130,7 +131,7 @@ pub(crate) async fn txn(call: Call, request: TxnRequest) -> Result<TxnResponse, 
 
     match execute(&call, transaction.clone(), source).await? {
         Ok((header, reply)) => Ok(response(call.header(&header, reply.revision), reply)),
-        // The store has changed nothing, because its replies are limited.
+        // The store has changed nothing, because the reads exceed its limits on a reply.
         Err(Refusal::ReplyTooLarge | Refusal::TooManyKeys | Refusal::ValuesTooLarge)
             if reads_come_first(&transaction, &mut Writes::default()) =>
         {
@@ -140,8 +141,8 @@ pub(crate) async fn txn(call: Call, request: TxnRequest) -> Result<TxnResponse, 
     }
 }
 
-/// Lets the store execute or refuse a transaction. One that only reads is answered by `source`,
-/// without a log entry.
+/// Lets the store execute or reject a transaction. A read-only transaction is served according to
+/// `mode`, without a log entry.
 async fn execute(
     call: &Call,
     transaction: Transaction,
@@ -161,8 +162,8 @@ async fn execute(
     }
 }
 
-/// Executes a transaction without its reads of old revisions, and then reads these. With
-/// `reads_all`, the other reads also come afterwards, at the revision before the transaction.
+/// Executes a transaction without its reads of old revisions, and runs those reads afterwards. With
+/// `defers_all_reads`, the other reads also run afterwards, at the revision before the transaction.
 async fn txn_then_read(
     call: &Call,
     transaction: Transaction,
@@ -207,7 +208,7 @@ async fn txn_then_read(
             return Err(too_large);
         }
 
-        // It waits for the next read with these keys.
+        // These keys stay in memory during the next read, so they need a reservation.
         match replies.try_reserve(size(&found.kvs)) {
             Some(reserved) => memory.push(reserved),
             None if has_changed => return Err(too_large),
@@ -217,7 +218,8 @@ async fn txn_then_read(
     Ok(response(call.header(&header, reply.revision), reply))
 }
 
-/// Checks a transaction and translates it. Nested transactions share the limit on operations.
+/// Validates a `TxnRequest`, and converts it to the store's transaction. Nested transactions share
+/// the limit on operations.
 fn translate(
     request: TxnRequest,
     operations_max: usize,
@@ -228,7 +230,7 @@ fn translate(
         success,
         failure,
     } = request;
-    // As in etcd, the limit is for each list, and not for all of them together.
+    // As in etcd, the limit applies to the comparisons and to each branch separately.
     let longest = compare.len().max(success.len()).max(failure.len());
     let Some(operations_left) = operations_max.checked_sub(longest) else {
         return Err(TOO_MANY_OPERATIONS);
@@ -353,8 +355,9 @@ impl Writes {
                     own.puts.insert(put.key.clone());
                     own
                 }
-                // A delete without an end may come before a put, as in etcd. After one, the store
-                // would change nothing, and the revision before the transaction would be unclear.
+                // A delete without an upper bound may come before a put, as in etcd. After a put,
+                // the store would change nothing, and the revision before the transaction would be
+                // unclear.
                 Step::Delete(Delete {
                     keys: keys @ KeyRange::Range(_, None),
                     ..
@@ -406,7 +409,8 @@ fn steps(transaction: &Transaction) -> impl Iterator<Item = &Step> {
     transaction.then.iter().chain(&transaction.otherwise)
 }
 
-/// The lowest and the highest revision that the reads name, if any of them names one.
+/// Returns the lowest and the highest revision that the reads request. None if all of them read the
+/// latest revision.
 fn old_revisions(transaction: &Transaction) -> Option<[Revision; 2]> {
     let of_steps = steps(transaction).filter_map(|step| match step {
         Step::Get(query) if query.revision != 0 => Some([query.revision; 2]),
@@ -416,7 +420,7 @@ fn old_revisions(transaction: &Transaction) -> Option<[Revision; 2]> {
     of_steps.reduce(|[a, b], [c, d]| [a.min(c), b.max(d)])
 }
 
-/// Whether no step before a read writes to its range. Then the read can be done at the revision
+/// Whether each read precedes all writes to its range. Then the reads can be done at the revision
 /// before the transaction.
 fn reads_come_first(transaction: &Transaction, earlier: &mut Writes) -> bool {
     let come_first = |steps: &[Step], earlier: &mut Writes| {
@@ -445,8 +449,8 @@ fn reads_come_first(transaction: &Transaction, earlier: &mut Writes) -> bool {
     true
 }
 
-/// Replaces some reads by counts at the newest revision. These take little space, and need the same
-/// rights.
+/// Replaces the selected reads by counts at the latest revision. Counts have small replies, and
+/// need the same permissions.
 fn count_only(transaction: &mut Transaction, is_replaced: &impl Fn(&Query) -> bool) {
     let Transaction {
         then, otherwise, ..
@@ -463,7 +467,7 @@ fn count_only(transaction: &mut Transaction, is_replaced: &impl Fn(&Query) -> bo
     }
 }
 
-/// The reads of the executed branches, with their replies.
+/// Collects the reads of the executed branches, with their replies.
 fn collect_reads<'a>(
     transaction: &'a Transaction,
     succeeded: bool,
@@ -505,8 +509,8 @@ fn response(header: Option<ResponseHeader>, reply: TransactionReply) -> TxnRespo
     }
 }
 
-/// Translates the replies of steps. `revision` is the one before them, and becomes `after` with the
-/// first change.
+/// Converts the replies of steps to etcd's responses. `revision` starts as the revision before the
+/// steps, and becomes `after` with the first change.
 fn responses(replies: Vec<StepReply>, revision: &mut Revision, after: Revision) -> Vec<ResponseOp> {
     let response = |reply: StepReply| {
         // A nested transaction may read before it writes, so its own steps decide.
@@ -534,7 +538,7 @@ fn responses(replies: Vec<StepReply>, revision: &mut Revision, after: Revision) 
             }
             StepReply::Got(found) => Response::ResponseRange(range_response(header, found)),
             StepReply::Transaction { succeeded, steps } => Response::ResponseTxn(TxnResponse {
-                // etcd leaves this header empty.
+                // etcd leaves the header of a nested transaction empty.
                 header: Some(ResponseHeader::default()),
                 succeeded,
                 responses: responses(steps, revision, after),
@@ -553,12 +557,12 @@ mod tests {
 
     #[test]
     fn empty_parts_are_counted_on_every_level() {
-        // Comparisons, and steps if they hold.
+        // Empty elements of `compare`, and of `success`.
         for field in [b"\x0a\0", b"\x12\0"] {
             assert_eq!(check_size(&field.repeat(PARTS_MAX)), Ok(()));
             let too_many = field.repeat(PARTS_MAX + 1);
             assert_eq!(check_size(&too_many), Err(TOO_MANY_OPERATIONS));
-            // As the steps of a nested transaction.
+            // The same elements also count inside a nested transaction.
             let mut nested = Vec::new();
             for tag in [4, 3] {
                 let inner = if tag == 4 { &too_many } else { &nested };

@@ -1,7 +1,7 @@
-//! Runs the methods whose requests have one message, and finds the memory for their responses.
+//! Runs the gRPC methods with a single request message, and reserves memory for their responses.
 //!
 //! Nothing is reserved while a request waits for the cluster. If there is no memory for a large
-//! response, a read drops it, waits, and is then carried out again.
+//! response, a read drops the response, waits for memory, and is then executed again.
 
 use bytes::Bytes;
 use prost::Message;
@@ -13,7 +13,7 @@ use crate::memory::Reservation;
 use crate::requests::Requests;
 use crate::{Answer, Call};
 
-/// Answers a request that only reads.
+/// Serves a read-only request, which may be executed again if its response gets no memory.
 pub(crate) fn read<R, A, F>(
     call: Call,
     requests: Requests,
@@ -27,7 +27,7 @@ where
     read_if(|_| true, call, requests, method)
 }
 
-/// Answers a request that must be carried out only once.
+/// Serves a request that must be executed only once.
 pub(crate) fn once<R, A, F>(
     call: Call,
     requests: Requests,
@@ -41,7 +41,8 @@ where
     read_if(|_| false, call, requests, method)
 }
 
-/// Answers a request that may be of either kind.
+/// Serves a unary request. `is_read` decides whether it may be executed again if its response gets
+/// no memory.
 pub(crate) fn read_if<R, A, F>(
     is_read: fn(&R) -> bool,
     call: Call,
@@ -77,17 +78,18 @@ where
                 bytes
             };
 
-            // A write was applied. This error tells its client that it may have been.
+            // A write was applied and cannot be repeated. A timeout tells its client that the
+            // outcome is unknown.
             request = again.ok_or(TIMED_OUT)?;
             reserved = Some(Box::pin(wait_for_memory(&call, bytes)).await?);
         }
     })
 }
 
-/// Waits for as long as the caller does.
+/// Waits for the memory of a large response, until the caller's deadline if there is one.
 async fn wait_for_memory(call: &Call, bytes: usize) -> Result<Reservation, Status> {
     let replies = call.replies();
-    // The response may be a little longer the next time.
+    // Reserve extra, because the response may be a little longer when the read is repeated.
     let reserving = replies.reserve(bytes + bytes / 8);
     match call.deadline {
         Some(deadline) => (timeout_at(deadline, reserving).await).map_err(|_| TOO_MANY_REQUESTS),
@@ -95,13 +97,13 @@ async fn wait_for_memory(call: &Call, bytes: usize) -> Result<Reservation, Statu
     }
 }
 
-/// What a method returns.
+/// The result of a unary handler, which can be measured and then encoded.
 pub(crate) trait Response: Send {
-    /// The memory for its encoding.
+    /// Returns the bytes of memory that the encoded response needs.
     fn bytes(&self) -> usize;
 
-    /// Encodes it, after [`bytes`](Self::bytes) has returned this number. The result holds `memory`
-    /// until it is sent.
+    /// Encodes the response. `bytes` is the result of [`encoded_bytes`](Self::encoded_bytes). The
+    /// encoded messages hold `memory` until they are sent.
     fn encode(self, bytes: usize, memory: Option<Reservation>) -> Messages;
 }
 
@@ -115,7 +117,7 @@ impl<M: Message> Response for M {
     }
 }
 
-/// Lets a message keep its memory, if it needs any.
+/// Attaches a memory reservation to a message, if there is one.
 pub(crate) fn hold(memory: Option<Reservation>, message: Bytes) -> Bytes {
     match memory {
         Some(memory) => memory.hold(message),
@@ -123,7 +125,7 @@ pub(crate) fn hold(memory: Option<Reservation>, message: Bytes) -> Bytes {
     }
 }
 
-/// These messages take their memory one after the other, while they are sent.
+/// Streamed messages reserve their memory one after the other, while they are sent.
 impl Response for Messages {
     fn bytes(&self) -> usize {
         0

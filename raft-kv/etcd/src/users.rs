@@ -1,4 +1,5 @@
-//! Manages users and roles. They are those of the store, and a permission is a grant of a role.
+//! The methods of the Auth service that manage users and roles. Both are stored in the store's
+//! access document, where an etcd permission is a grant of a role.
 
 use bytes::Bytes;
 use raft_kv_api::access::{ADMIN, ROOT, check_name};
@@ -28,7 +29,7 @@ use crate::{Call, password};
 
 type Changed = Result<HeaderResponse, Status>;
 
-/// Reads the access document.
+/// Reads the access document, which lists all users and roles.
 async fn read(call: &Call) -> Result<(Option<ResponseHeader>, Access), Status> {
     let access = call.client.access().await?.access();
     let now = call.now().await?;
@@ -36,8 +37,8 @@ async fn read(call: &Call) -> Result<(Option<ResponseHeader>, Access), Status> {
     Ok((header, access.map_err(|_| UNEXPECTED)?))
 }
 
-/// Reads the access document for an answer about one user or role. Admins may ask about any of
-/// them. For other users, `is_own` decides from their name and entry.
+/// Reads the access document for a request about one user or role. Admins may ask about any of
+/// them. For other senders, `is_own` decides from their name and entry.
 async fn read_own(
     call: &Call,
     is_own: impl Fn(&str, &User) -> bool,
@@ -47,7 +48,7 @@ async fn read_own(
         other => return other,
     }
 
-    // This fails if the sender may not send any requests.
+    // This read fails if the sender may not send any requests.
     let now = call.now().await?;
     let known = call.as_admin()?.access().await?;
     let access = known.access().map_err(|_| UNEXPECTED)?;
@@ -60,14 +61,16 @@ async fn read_own(
     Ok((call.header(&now, now.revision), access))
 }
 
-/// Changes the access document. Tries again if somebody else has changed it meanwhile. If `edit`
-/// changes nothing, the store only checks that the sender is an admin.
+/// Applies `edit` to the access document, and retries after a concurrent change. If `edit` changes
+/// nothing, the store only checks that the sender is an admin.
 async fn change(call: &Call, edit: impl Fn(&mut Access) -> Result<(), Status>) -> Changed {
-    // Only admins may read the document. Other users must not keep them waiting for their turns.
+    // Only admins may read the document. Check that first, so that other users cannot delay admins
+    // by queueing for the lock.
     call.client.access().await?;
     // Each attempt logs the whole document, and only one of several concurrent attempts succeeds.
-    let turn = timeout_at(call.ends, call.front_end.changing_users.lock()).await;
-    let turn = turn.map_err(|_| TIMED_OUT)?;
+    let change_guard = timeout_at(call.ends, call.front_end.changing_users.lock())
+        .await
+        .map_err(|_| TIMED_OUT)?;
 
     let header = loop {
         let known = call.client.access().await?;
@@ -87,10 +90,10 @@ async fn change(call: &Call, edit: impl Fn(&mut Access) -> Result<(), Status>) -
             Err(error) => return Err(error.into()),
         }
     };
-    drop(turn);
+    drop(change_guard);
 
-    // The next request of the client expects that this node knows the change. The sender may just
-    // have lost the right to ask.
+    // The client's next request expects that this node has applied the change. Poll as the node,
+    // because the sender may just have lost the permission to ask.
     let node = &call.front_end.clients.node.client;
     let applied = status_when(node, |now| now.applied >= header.applied);
     let _ = timeout_at(call.ends, applied).await;
@@ -99,7 +102,7 @@ async fn change(call: &Call, edit: impl Fn(&mut Access) -> Result<(), Status>) -
     Ok(HeaderResponse { header })
 }
 
-/// Closes access.
+/// Serves `AuthEnable`: enables authentication.
 pub(crate) async fn enable(call: Call, _: EmptyRequest) -> Changed {
     let (header, access) = read(&call).await?;
     if access.closed {
@@ -126,10 +129,10 @@ pub(crate) async fn enable(call: Call, _: EmptyRequest) -> Changed {
     .await
 }
 
-/// Opens access.
+/// Serves `AuthDisable`: disables authentication.
 pub(crate) async fn disable(call: Call, _: EmptyRequest) -> Changed {
     let (header, access) = read(&call).await?;
-    // Scripts send this first, also to clusters without TLS.
+    // Scripts send `AuthDisable` first, even to clusters without TLS.
     if !access.closed {
         return Ok(HeaderResponse { header });
     }
@@ -149,7 +152,7 @@ pub(crate) async fn add_user(call: Call, request: AuthUserAddRequest) -> Changed
     check_name(&name).map_err(Status::invalid)?;
     check_not_admin(&name)?;
 
-    let token = if request.options.is_some_and(|it| it.no_password) {
+    let token = if request.options.is_some_and(|options| options.no_password) {
         None
     } else {
         password::new_token(&call, &name, request.password).await?
@@ -207,14 +210,18 @@ pub(crate) async fn change_password(call: Call, request: AuthUserChangePasswordR
     let AuthUserChangePasswordRequest { name, password, .. } = request;
     check_not_admin(&name)?;
 
-    let unchanged = password::check(&call, name.clone(), password.clone()).await?;
-    let unchanged = unchanged.map(|token| token.hash());
+    let unchanged_hash = password::check(&call, name.clone(), password.clone())
+        .await?
+        .map(|token| token.hash());
     let token = password::new_token(&call, &name, password).await?;
 
     change(&call, |access| {
         let tokens = &mut user(access, &name)?.tokens;
         // The same password with a new salt would end all logins of the user.
-        if tokens.iter().any(|token| Some(token.hash) == unchanged) {
+        if tokens
+            .iter()
+            .any(|token| Some(token.hash) == unchanged_hash)
+        {
             return Ok(());
         }
 
@@ -227,14 +234,14 @@ pub(crate) async fn change_password(call: Call, request: AuthUserChangePasswordR
 
 pub(crate) async fn grant_role(call: Call, request: AuthUserGrantRoleRequest) -> Changed {
     change(&call, |access| {
-        // This user has the rights of that role anyway.
+        // `admin` has the permissions of the role `root` anyway.
         if request.user == ADMIN && request.role == ROOT {
             return Ok(());
         }
 
         let roles = &mut user(access, &request.user)?.roles;
         roles.insert(request.role.clone());
-        // This role need not be added first.
+        // The role `root` can be granted without being added first.
         if request.role == ROOT {
             return Ok(());
         }
@@ -316,7 +323,7 @@ pub(crate) async fn delete_role(call: Call, request: RoleRequest) -> Changed {
     .await
 }
 
-/// Adds a grant to a role, or replaces the one for the same keys.
+/// Adds a grant to a role, or replaces the role's grant for the same keys.
 pub(crate) async fn grant_permission(
     call: Call,
     request: AuthRoleGrantPermissionRequest,
@@ -358,8 +365,8 @@ pub(crate) async fn revoke_permission(
     .await
 }
 
-/// In etcd, the name `admin` gives no rights. A password that was meant for such a user must not
-/// give all rights here.
+/// Rejects the reserved user name `admin`. In etcd, that name has no special permissions, so a
+/// password that was meant for such a user must not give full access here.
 fn check_not_admin(name: &str) -> Result<(), Status> {
     if name == ADMIN {
         return Err(ADMIN_IS_RESERVED);
@@ -375,8 +382,8 @@ fn role<'a>(access: &'a mut Access, name: &str) -> Result<&'a mut Role, Status> 
     access.roles.get_mut(name).ok_or(ROLE_NOT_FOUND)
 }
 
-/// The grant that allows the same as a permission of etcd. None if the permission has no keys, or
-/// an unknown type.
+/// Converts an etcd permission to the equivalent grant. None if the permission has no keys, or an
+/// unknown type.
 #[must_use]
 pub fn key_grant(permission: Permission) -> Option<KeyGrant> {
     let rights = match Type::try_from(permission.perm_type).ok()? {
@@ -388,9 +395,9 @@ pub fn key_grant(permission: Permission) -> Option<KeyGrant> {
     Some(KeyGrant { rights, keys })
 }
 
-/// The keys of a permission, as a prefix if possible. None if there are none.
+/// Returns the key range of a permission, as a prefix if possible. None if the range is empty.
 fn granted_keys(key: Bytes, range_end: Bytes) -> Option<KeyRange> {
-    // With this end, both an empty key and a zero byte mean all keys.
+    // If `range_end` is a zero byte, both an empty key and a zero byte mean all keys.
     if matches!((&*key, &*range_end), ([] | [0], [0])) {
         return Some(KeyRange::Prefix(Bytes::new()));
     }

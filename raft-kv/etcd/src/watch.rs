@@ -1,16 +1,18 @@
-//! Watches. One stream carries many of them, and one task serves them all.
+//! The Watch service. One gRPC stream carries many watches, and one task serves them all.
 //!
-//! The task takes turns between the requests of the client and the feeds that have news. It sends
-//! all messages of a turn before it begins the next. So nothing comes between the fragments of a
-//! revision, no event comes before `created` or after `canceled`, and progress overtakes no event.
-//! While the client does not read, the task waits, and the client library pauses the feeds.
+//! The task alternates between the client's requests and the feeds that have updates. It sends all
+//! messages of one round before it begins the next. So nothing comes between the fragments of a
+//! revision, no event comes before `created` or after `canceled`, and no progress notification
+//! overtakes an event. While the client does not read, the task waits, and the client library
+//! pauses the feeds.
 //!
 //! A watch is reported as created only when a node has accepted it, so no limit cancels it later.
-//! While access is open, no request waits for the leader. Otherwise, a new watch waits until a
-//! majority has confirmed the rights of its sender, however long an outage lasts.
+//! While authentication is disabled, no request waits for the leader. Otherwise, a new watch waits
+//! until a majority has confirmed the permissions of its sender, however long an outage lasts.
 //!
-//! `watch_feeds` decides which watches share a feed, `watch_events` makes their messages, and
-//! `watch_progress` decides when a request for progress is answered.
+//! `watch_feeds` decides which watches share a feed (one watch of the client library),
+//! `watch_events` encodes their messages, and `watch_progress` decides when to respond to a
+//! progress request.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -34,14 +36,14 @@ use crate::watch_feeds::{FeedId, Feeds, Watcher};
 use crate::watch_progress::Progress;
 use crate::{Call, RETRY_PAUSE, Replies, Requests};
 
-/// The most feeds that get a turn between two requests.
+/// The most feeds that a watch stream serves between two requests of its client.
 const TURNS_MAX: usize = 64;
 
 const NOT_ALLOWED: &str = "rpc error: code = PermissionDenied desc = etcdserver: permission denied";
 const EMPTY_RANGE: &str = "mvcc: watcher range is empty";
 const DUPLICATE_ID: &str = "mvcc: duplicate watch ID provided on the WatchStream";
 
-/// Serves a stream.
+/// Serves a `Watch` stream.
 pub(crate) async fn watch(call: Call, requests: Requests, replies: Replies) -> Result<(), Status> {
     let (turn_sender, mut turns) = mpsc::unbounded_channel();
     let mut stream = WatchStream {
@@ -56,13 +58,13 @@ pub(crate) async fn watch(call: Call, requests: Requests, replies: Replies) -> R
         next_id: 0,
     };
 
-    // A request may wait for the leader, and events must not wait with it.
+    // Preparing a request may wait for the leader, and must not delay the events of other watches.
     let mut requests = Pipeline::new(&call, requests, |request| prepare(&call, request));
     let mut has_requests = true;
     let mut feeds = Vec::new();
 
-    // The watches continue after the client has sent its last request. A stream without watches ends
-    // then, so that it frees its memory.
+    // The watches continue after the client has sent its last request. A stream without watches
+    // ends at that point, and frees its memory.
     while has_requests || !stream.feeds.is_empty() {
         let request = tokio::select! {
             request = requests.next(), if has_requests => {
@@ -79,9 +81,10 @@ pub(crate) async fn watch(call: Call, requests: Requests, replies: Replies) -> R
     Ok(())
 }
 
-/// A request, with a state that is at least as new as all that this node had shown at its arrival.
+/// A watch request that is ready to be served, with a header of the store that is at least as new
+/// as every response that this node had sent when the request arrived.
 struct Prepared {
-    /// None if the node may not show its state now.
+    /// The store's header. None if the node does not serve stale reads at the moment.
     now: Option<Header>,
     action: Action,
 }
@@ -90,14 +93,15 @@ enum Action {
     Create {
         request: Box<WatchCreateRequest>,
         selection: Selection,
-        /// The accepted watch, or why it is refused.
+        /// The reader of the accepted watch, or the reason for its rejection.
         reader: Result<Box<Reader>, String>,
     },
     Cancel(i64),
     ReportProgress,
 }
 
-/// None if the request asks for nothing.
+/// Does the reads and checks of a watch request that may have to wait. None if the request is
+/// empty.
 async fn prepare(call: &Call, request: WatchRequest) -> Result<Option<Prepared>, Status> {
     let (now, action) = match request.request_union {
         Some(RequestUnion::CreateRequest(request)) => {
@@ -132,7 +136,7 @@ async fn prepare(call: &Call, request: WatchRequest) -> Result<Option<Prepared>,
     Ok(Some(Prepared { now, action }))
 }
 
-/// Why a watch is not created. The order of the reasons is etcd's.
+/// Returns the reason to reject a new watch, if any. The checks have the same order as in etcd.
 fn refusal(request: &WatchCreateRequest, keys: &KeyRange, is_allowed: bool) -> Option<String> {
     if request.start_revision < 0 {
         Some(COMPACTED.text.into_owned())
@@ -145,8 +149,8 @@ fn refusal(request: &WatchCreateRequest, keys: &KeyRange, is_allowed: bool) -> O
     }
 }
 
-/// Starts a watch of the client library, and waits until a node has accepted it. Raises `now` if a
-/// compaction has passed it meanwhile.
+/// Starts a watch of the client library, and waits until a node has accepted it. Advances
+/// `current_revision` if a compaction has passed it meanwhile.
 async fn begin(
     call: &Call,
     request: &WatchCreateRequest,
@@ -162,13 +166,13 @@ async fn begin(
             Err(full @ WatchError::Refused(RequestError::App(KvError::TooManyWatches))) => {
                 return Err(full);
             }
-            // As in etcd, a watch is created before it ends for any other reason.
+            // As in etcd, any other error is reported only after the watch is created.
             Ok(()) | Err(_) => return Ok(Box::new(reader)),
         }
     }
 }
 
-/// The first revision of a watch that is created at the revision `now`.
+/// Returns the first revision of a watch that is created at `current_revision`.
 fn start_of(request: &WatchCreateRequest, now: Revision) -> Revision {
     match request.start_revision {
         0 => now + 1,
@@ -176,7 +180,7 @@ fn start_of(request: &WatchCreateRequest, now: Revision) -> Revision {
     }
 }
 
-/// The keys that a watch is about.
+/// Returns the key range that a watch request selects.
 fn watched_keys(request: &WatchCreateRequest) -> Result<KeyRange, Status> {
     // etcd takes an empty key for the first possible one.
     let key = if request.key.is_empty() {
@@ -187,13 +191,13 @@ fn watched_keys(request: &WatchCreateRequest) -> Result<KeyRange, Status> {
     key_range(key, request.range_end.clone())
 }
 
-/// The present state, and whether the sender may read these keys.
+/// Returns the current header of the store, and whether the sender may read `keys`.
 async fn check_rights(call: &Call, keys: KeyRange) -> Result<(Header, bool), Status> {
     if !(call.front_end.clients.login().is_closed)() {
         return Ok((call.own_state().await?, true));
     }
 
-    // The state of this node may have rights that are no longer in force.
+    // Ask a quorum, because this node's state may contain permissions that were revoked.
     match count_patiently(call, keys).await {
         Ok(now) => Ok((now, true)),
         Err(error) if error == PERMISSION_DENIED => {
@@ -203,7 +207,8 @@ async fn check_rights(call: &Call, keys: KeyRange) -> Result<(Header, bool), Sta
     }
 }
 
-/// Like [`Call::count`], but outlasts an outage. Its error would end all watches of Go's client.
+/// Like [`Call::confirm_read_permission`], but retries during an outage, because an error would end
+/// all watches of etcd's Go client.
 async fn count_patiently(call: &Call, keys: KeyRange) -> Result<Header, Status> {
     let count = Query {
         count_only: true,
@@ -220,10 +225,10 @@ async fn count_patiently(call: &Call, keys: KeyRange) -> Result<Header, Status> 
     }
 }
 
-/// Sends the messages of a stream, and keeps track of what they have told the client.
+/// Sends the responses of a watch stream, and tracks which revisions they have reported.
 struct Sender {
     call: Call,
-    /// From the last request.
+    /// The store's header from the last request that was served.
     header: Header,
     outbox: Outbox,
     progress: Progress,
@@ -237,7 +242,7 @@ impl Sender {
         self.outbox.push(&message).await;
     }
 
-    /// Sends messages with events to a watch. `newest` is the revision of the last one.
+    /// Sends messages with events to a watch. `newest` is the revision of the last message.
     async fn send_events(
         &mut self,
         watch_id: i64,
@@ -260,7 +265,8 @@ impl Sender {
         self.send(revision, progress).await;
     }
 
-    /// Answers a request for progress if all watches have reached it. Returns whether it has.
+    /// Responds to a pending progress request if all watches have reached its revision. Returns
+    /// whether it has responded.
     async fn answer_progress(&mut self) -> bool {
         let Some(reached) = self.progress.take_answer() else {
             return false;
@@ -270,7 +276,7 @@ impl Sender {
         true
     }
 
-    /// Sends the last message of a watch.
+    /// Sends the `canceled` response, which is the last message of a watch.
     async fn end(&mut self, watch_id: i64, revision: Revision, mut message: WatchResponse) {
         message.watch_id = watch_id;
         message.canceled = true;
@@ -281,17 +287,18 @@ impl Sender {
     }
 }
 
+/// The state of one `Watch` stream: its watches, their feeds, and its sender.
 struct WatchStream {
     feeds: Feeds,
     sender: Sender,
-    /// The watches that have ended by themselves since the last one was created. As in etcd, the
+    /// The watches that the server has ended since the last watch was created. As in etcd, the
     /// client can still cancel them.
     ended: BTreeSet<i64>,
     next_id: i64,
 }
 
 impl WatchStream {
-    /// Serves a request and the feeds that have news, and sends all of their messages.
+    /// Serves a request and the feeds that have updates, and sends all of their messages.
     async fn take_turn(&mut self, request: Option<Prepared>, feeds: &mut Vec<FeedId>) {
         if let Some(request) = request {
             self.serve_request(request).await;
@@ -307,7 +314,7 @@ impl WatchStream {
     }
 
     async fn serve_request(&mut self, Prepared { now, action }: Prepared) {
-        // Requests are prepared at the same time, so a later one may have an older state.
+        // Requests are prepared concurrently, so a later request may have an older header.
         let mut now = now.unwrap_or(self.sender.header);
         now.revision = now.revision.max(self.sender.header.revision);
         self.sender.header = now;
@@ -368,7 +375,7 @@ impl WatchStream {
         self.sender.send(now, created).await;
     }
 
-    /// Tells the client that a watch was not created, in the way of etcd.
+    /// Rejects a new watch as etcd does: with a response that is both `created` and `canceled`.
     async fn refuse(&mut self, cancel_reason: String, now: Revision) {
         let refused = WatchResponse {
             watch_id: -1,
@@ -380,7 +387,7 @@ impl WatchStream {
         self.sender.send(now, refused).await;
     }
 
-    /// The next id that the client has not chosen itself.
+    /// Returns the next watch id that is not in use.
     fn free_id(&mut self) -> i64 {
         while self.feeds.has_watch(self.next_id) {
             self.next_id += 1;
@@ -389,7 +396,7 @@ impl WatchStream {
         self.next_id - 1
     }
 
-    /// Gives a feed its turn.
+    /// Reads the pending updates of a feed, and sends them to its watches.
     async fn serve_feed(&mut self, id: FeedId) {
         let Some(feed) = self.feeds.get_mut(id) else {
             return;
@@ -410,8 +417,8 @@ impl WatchStream {
         }
     }
 
-    /// Sends whole revisions to the watches of a feed. Those without events get progress instead,
-    /// when that is due.
+    /// Sends whole revisions to the watches of a feed. Watches without events get a progress
+    /// notification instead, when one is due.
     async fn send_batch(&mut self, id: FeedId, batch: &Batch) {
         let (Some(feed), Some(seen)) = (self.feeds.get_mut(id), batch.seen) else {
             return;
@@ -430,7 +437,7 @@ impl WatchStream {
 
         let mut idle = Vec::new();
         for (&watch_id, watcher) in &mut feed.watchers {
-            // Thousands of watches may get no message, and so never wait.
+            // Yield now and then: thousands of watches may get no message, and so never wait.
             consume_budget().await;
 
             let is_early = |change: &EncodedChange| change.revision < watcher.start;
@@ -452,7 +459,8 @@ impl WatchStream {
         }
         feed.seen = seen;
 
-        // The answer to a request tells all watches their progress.
+        // The response to a progress request covers all watches, so none needs its own
+        // notification.
         if !sender.answer_progress().await {
             for watch_id in idle {
                 sender.send_progress(watch_id, seen).await;
@@ -460,8 +468,8 @@ impl WatchStream {
         }
     }
 
-    /// Sends a revision in parts, as they arrive. A client joins the fragments, so it never resumes
-    /// after a part of the revision.
+    /// Sends a large revision as fragments, while its parts arrive. A client joins the fragments,
+    /// so it never resumes in the middle of the revision.
     async fn send_large_revision(
         &mut self,
         id: FeedId,
@@ -487,7 +495,7 @@ impl WatchStream {
             }
 
             sender.outbox.flush().await;
-            // Its memory is free while the next part arrives.
+            // Free the memory of this part while the next one arrives.
             drop(part);
             part = feed.next_part().await?;
         }
@@ -500,7 +508,7 @@ impl WatchStream {
         Ok(())
     }
 
-    /// Tells the client which watches have ended with a feed, and why.
+    /// Cancels the watches that end with a failed feed, and tells the client why.
     async fn end_feed(&mut self, id: FeedId, error: WatchError) {
         let watch_ids = self.feeds.end(id, &error);
         let mut ended = WatchResponse::default();
@@ -511,7 +519,7 @@ impl WatchStream {
 
         for watch_id in watch_ids {
             self.ended.insert(watch_id);
-            // etcd sends no revision here.
+            // etcd sends no revision in the header of this cancellation.
             self.sender.end(watch_id, 0, ended.clone()).await;
         }
     }

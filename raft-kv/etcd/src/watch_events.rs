@@ -1,6 +1,6 @@
-//! Reads the events of a feed, encodes each of them once, and divides them into messages.
+//! Reads the events of a watch feed, encodes each of them once, and divides them into messages.
 //!
-//! Small revisions that wait share a message. A revision is divided only into fragments, which a
+//! Small pending revisions share a message. A revision is divided only into fragments, which a
 //! client joins, and which contain no other revision.
 
 use std::collections::VecDeque;
@@ -24,15 +24,15 @@ use crate::proto::etcdserverpb::{
     Event as PbEvent, KeyValue as PbKeyValue, ResponseHeader, WatchCreateRequest,
 };
 
-/// The events of a revision come in one message, up to this size in bytes. Beyond it, they come in
-/// fragments, also for a client that has not asked for them.
+/// The size up to which the events of a revision are buffered for one message. Beyond it, they are
+/// sent as fragments, even to a client that has not asked for fragments.
 const REVISION_BYTES_MAX: usize = 16 << 20;
-/// Larger messages are split for clients that allow it, in bytes.
+/// The size above which a message is split into fragments, for clients that allow it.
 const FRAGMENT_BYTES_MAX: usize = 3 << 19;
-/// Revisions share a message up to this size, in bytes. With its other fields, it then needs no
-/// reservation.
+/// The size up to which revisions share a message. With its other fields, such a message still
+/// needs no memory reservation.
 const SHARED_BYTES_MAX: usize = SMALL_BYTES - 128;
-/// A feed reads about this many bytes of events, before the others get a turn.
+/// About how many bytes of events a feed reads, before the other feeds are served.
 const BATCH_BYTES: usize = 64 << 10;
 /// The most bytes that the tag and the length of an event take in a message.
 const EVENT_HEAD_BYTES: usize = 5;
@@ -40,7 +40,7 @@ const EVENT_HEAD_BYTES: usize = 5;
 /// A large message is sent in chunks of about this size, apart from its large values.
 const CHUNK_BYTES: usize = 16 << 10;
 
-// The numbers of fields in `etcd.proto`.
+// The field numbers in `etcd.proto`.
 const EVENTS_FIELD: u32 = 11;
 const KV_FIELD: u32 = 2;
 const PREV_KV_FIELD: u32 = 3;
@@ -74,7 +74,7 @@ impl Selection {
         }
     }
 
-    /// The request for a watch of the client library.
+    /// Builds the client library's watch request for this selection, starting at `from`.
     fn watch(&self, from: Revision) -> api::Watch {
         api::Watch {
             keys: self.keys.clone(),
@@ -83,7 +83,7 @@ impl Selection {
         }
     }
 
-    /// The event as etcd sends it. None if a filter removes it.
+    /// Converts an event of the store to etcd's form. None if a filter removes it.
     fn event(&self, event: Event, revision: Revision) -> Option<PbEvent> {
         let previous = |kv: KeyValue| {
             if !self.wants_previous || kv.is_compacted() {
@@ -139,7 +139,7 @@ impl Selection {
         messages
     }
 
-    /// The messages for one revision, or for a part of it. There is at least one.
+    /// Builds the messages for one revision, or for a part of it. Returns at least one message.
     pub(crate) fn fragments(
         &self,
         change: &EncodedChange,
@@ -170,7 +170,7 @@ impl Selection {
     }
 }
 
-/// A `WatchResponse` whose events are encoded already. Both have the same encoding.
+/// A `WatchResponse` whose events are already encoded. Both types have the same wire format.
 #[derive(Message)]
 pub(crate) struct EventsResponse {
     #[prost(message, optional, tag = "1")]
@@ -184,12 +184,12 @@ pub(crate) struct EventsResponse {
 }
 
 impl EventsResponse {
-    /// Whether it needs no reservation.
+    /// Whether the message is small enough to need no memory reservation.
     pub(crate) fn is_small(&self) -> bool {
         self.events.iter().map(Message::encoded_len).sum::<usize>() <= SHARED_BYTES_MAX
     }
 
-    /// Encodes it for gRPC, one chunk after the other. Large values are not copied.
+    /// Encodes the message for gRPC lazily, chunk by chunk. Large values are not copied.
     pub(crate) fn chunks(&self) -> impl Iterator<Item = Bytes> + use<> {
         let without_events = Self {
             events: Vec::new(),
@@ -230,7 +230,8 @@ impl ChunkEncoder {
             SharedEvent::Large(event) => PbEvent::clone(event),
         };
 
-        // Fields may come in any order, so each value follows the other fields of its key-value.
+        // Protobuf allows fields in any order, so each value follows the other fields of its
+        // key-value.
         let kvs = [
             (KV_FIELD, event.kv.take()),
             (PREV_KV_FIELD, event.prev_kv.take()),
@@ -276,12 +277,12 @@ impl ChunkEncoder {
     }
 }
 
-/// An event for all watches of a feed.
+/// An event that all watches of a feed share.
 #[derive(Clone, Debug)]
 enum SharedEvent {
     Encoded(Bytes),
-    /// It refers to the values of the store. So streams that are not read hold no copies of large
-    /// revisions.
+    /// An unencoded event that refers to the values of the store. So streams that are not read hold
+    /// no copies of large revisions.
     Large(Arc<PbEvent>),
 }
 
@@ -306,7 +307,7 @@ impl Message for SharedEvent {
         }
     }
 
-    /// Events are only sent, so this ignores the field.
+    /// Skips the field, because events are only encoded, and never decoded.
     fn merge_field(
         &mut self,
         tag: u32,
@@ -353,33 +354,33 @@ impl EncodedChange {
     }
 }
 
-/// What a feed has received since its last turn.
+/// The updates that a feed has received since it was last served.
 #[derive(Default)]
 pub(crate) struct Batch {
     /// The whole revisions that have selected events, in order.
     pub(crate) changes: Vec<EncodedChange>,
-    /// The revision up to which the feed has now read everything. None if there is no news.
+    /// The revision up to which the feed has now read everything. None if no revision is complete.
     pub(crate) seen: Option<Revision>,
-    /// Whether the store has reported that revision as progress, and not with changes.
+    /// Whether the store has reported that last revision as progress, and not with changes.
     pub(crate) is_progress: bool,
-    /// What follows these changes, if it needs more than another turn.
+    /// A large revision or an error that follows these changes, and needs special handling.
     pub(crate) interruption: Option<Interruption>,
 }
 
 pub(crate) enum Interruption {
-    /// The first part of a revision that is too large to keep. See [`Reader::next_part`].
+    /// The first part of a revision that is too large to buffer. See [`FeedReader::next_part`].
     LargeRevision(EncodedChange),
     Ended(WatchError),
 }
 
-/// A watch of the client library, and the revision that it has received only in part.
+/// Reads a watch of the client library, and buffers the revision that has arrived only in part.
 pub(crate) struct Reader {
     watch: Watch,
     unfinished: EncodedChange,
 }
 
 impl Reader {
-    /// Starts a new watch at a revision above 0. This does not wait for a node.
+    /// Starts a new watch at a revision above 0, without waiting for a node.
     pub(crate) fn begin(
         client: &Client,
         selection: &Selection,
@@ -388,12 +389,13 @@ impl Reader {
         Self::open(client, selection.watch(from).into())
     }
 
-    /// Waits until a node has accepted a new watch. [`read`](Self::read) repeats the error.
+    /// Waits until a node has accepted a new watch. [`read_batch`](Self::read_batch) repeats the
+    /// error.
     pub(crate) async fn started(&mut self) -> Result<(), WatchError> {
         watch_started(&mut self.watch).await
     }
 
-    /// Takes over watches that were created already. This does not wait for a node.
+    /// Opens a reader that continues watches that were already created, without waiting for a node.
     pub(crate) fn resume(
         client: &Client,
         selection: &Selection,
@@ -409,7 +411,7 @@ impl Reader {
         })
     }
 
-    /// The revision up to which it has read everything.
+    /// Returns the revision up to which the reader has read all events.
     pub(crate) fn seen(&self) -> Revision {
         self.watch.seen()
     }
@@ -421,7 +423,8 @@ impl Reader {
         }
     }
 
-    /// Takes what has arrived. Unless the batch is interrupted, `waker` tells when there is more.
+    /// Takes the updates that have arrived. Unless the batch is interrupted, `waker` is woken when
+    /// there are more.
     pub(crate) fn read(&mut self, selection: &Selection, waker: &Waker) -> Batch {
         let mut context = Context::from_waker(waker);
         let mut batch = Batch::default();
@@ -483,7 +486,7 @@ mod tests {
         Selection::new(&KeyRange::Key("k".into()), &request)
     }
 
-    /// A revision with events whose values have these sizes.
+    /// Builds a revision with put events whose values have these sizes.
     fn change(revision: Revision, sizes: &[usize]) -> EncodedChange {
         let put = |&size: &usize| Event::Put {
             kv: KeyValue {
@@ -506,8 +509,8 @@ mod tests {
         change
     }
 
-    /// What a client decodes: the revisions of the events in each message, and whether it is a
-    /// fragment.
+    /// Returns what a client decodes from each message: the revisions of its events, and whether it
+    /// is a fragment.
     fn received(changes: &[EncodedChange], wants_fragments: bool) -> Vec<(Vec<i64>, bool)> {
         let header = |revision: Revision| {
             Some(ResponseHeader {
@@ -540,7 +543,10 @@ mod tests {
             change(7, &[1 << 20, 1 << 20]),
         ];
         let expected = [vec![2, 3, 3], vec![5, 5, 6], vec![7, 7]];
-        assert_eq!(received(&changes, false), expected.map(|it| (it, false)));
+        assert_eq!(
+            received(&changes, false),
+            expected.map(|revisions| (revisions, false))
+        );
     }
 
     #[test]
@@ -549,7 +555,7 @@ mod tests {
             let events = change(2, &sizes).events;
             let copies = events
                 .iter()
-                .filter(|it| matches!(it, SharedEvent::Encoded(_)));
+                .filter(|event| matches!(event, SharedEvent::Encoded(_)));
             assert!(copies.map(Message::encoded_len).sum::<usize>() <= BATCH_BYTES);
         }
     }
@@ -586,7 +592,11 @@ mod tests {
             kv: Some(kv(length)),
             prev_kv: (length != 1).then(|| kv(length / 2)),
         });
-        let mut shared = Vec::from(events.clone().map(|it| SharedEvent::Large(Arc::new(it))));
+        let mut shared = Vec::from(
+            events
+                .clone()
+                .map(|event| SharedEvent::Large(Arc::new(event))),
+        );
         shared[1] = SharedEvent::Encoded(events[1].encode_to_vec().into());
         let message = EventsResponse {
             header: Some(ResponseHeader::default()),

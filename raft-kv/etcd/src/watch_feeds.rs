@@ -1,14 +1,15 @@
 //! Decides which watches of a stream share a feed. A feed is one watch of the client library, so
 //! the node and the library work once for all watches of a feed.
 //!
-//! Only watches with the same [`Selection`] share, and a stream has one user. So they need the same
-//! rights. Each selection has at most one *shared* feed, which has caught up, and which other
-//! watches may join. A watch that starts in the past has its own feed until it has caught up too.
+//! Only watches with the same [`WatchSelection`] share a feed, and a stream has one user. So they
+//! need the same permissions. Each selection has at most one *shared* feed, which has caught up,
+//! and which other watches may join. A watch that starts in the past has its own feed until it has
+//! caught up too.
 //!
 //! A watch joins a feed only if the feed has not passed the next revision that the watch needs, and
 //! it skips the revisions before that one. So it gets each event once, and in order.
 //!
-//! When a feed ends, a watch ends only if that would have happened to a feed of its own.
+//! When a feed fails, each of its watches ends only if a feed of its own would have failed too.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -22,28 +23,29 @@ use tokio::time::Instant;
 
 use crate::watch_events::{Batch, EncodedChange, Interruption, Reader, Selection};
 
-/// The most watches of a node that may share feeds. Each further one has its own feed, so the
+/// The most watches of a node that may share feeds. Each further watch has its own feed, so the
 /// node's limits on watches apply to it.
 pub(crate) const SHARING_WATCHES_MAX: usize = 50_000;
-/// A store is new below this revision.
+/// The revision below which a store counts as new, so that its early progress reports are ignored.
 const NEW_STORE_REVISIONS: Revision = 64;
 
-/// Identifies a feed of a stream. It is never used again.
+/// Identifies a feed within a watch stream. Ids are never reused.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub(crate) struct FeedId(u64);
 
-/// A watch of a client.
+/// The state of one watch of an etcd client.
 pub(crate) struct Watcher {
-    /// The first revision that it needs from its feed.
+    /// The first revision that the watch needs from its feed.
     pub(crate) start: Revision,
-    /// When its last message was sent.
+    /// When the last message was sent to the watch.
     pub(crate) sent_at: Instant,
-    /// The revision of the store when it was created.
+    /// The revision of the store when the watch was created.
     created: Revision,
     wants_progress: bool,
-    /// Whether its feed was there before it.
+    /// Whether the watch has joined an existing feed.
     has_joined: bool,
-    /// One of [`SHARING_WATCHES_MAX`].
+    /// The permit to share a feed, one of [`SHARING_WATCHES_MAX`]. Without it, the watch has its
+    /// own feed.
     permit: Option<OwnedSemaphorePermit>,
 }
 
@@ -64,21 +66,23 @@ impl Watcher {
         }
     }
 
-    /// Whether to report that the feed has reached `seen`, after a batch without events for this
-    /// watch. See [`Batch::is_progress`].
+    /// Whether to send a progress notification for `seen_revision`, after a batch without events
+    /// for this watch. See [`EventBatch::is_progress`].
     pub(crate) fn is_progress_due(
         &self,
         seen: Revision,
         is_progress: bool,
         interval: Duration,
     ) -> bool {
-        // As in etcd, a watch reports none while it reads the history, or is in the future.
+        // As in etcd, a watch reports no progress while it reads the history, or starts in the
+        // future.
         if !self.wants_progress || seen < self.created || seen + 1 < self.start {
             return false;
         }
 
-        // The store reports early if the writes are many for its history, and in a new store all
-        // are. Clients of etcd do not expect that: Kubernetes' tests would find their cache ahead.
+        // The store reports progress early if there are many writes relative to its history, which
+        // is always true in a new store. etcd's clients do not expect that: Kubernetes' tests would
+        // find their cache ahead.
         let silence = self.sent_at.elapsed();
         if seen < NEW_STORE_REVISIONS && silence < interval / 2 {
             return false;
@@ -89,32 +93,35 @@ impl Watcher {
     }
 }
 
-/// Watches by their ids. Most feeds have one, and the map would reserve space for eleven.
+/// Watches by their ids. They are boxed, because most feeds have one, and the map would reserve
+/// space for eleven.
 type Watchers = BTreeMap<i64, Box<Watcher>>;
 
-/// A watch of the client library, and the watches that get its events.
+/// One watch of the client library, and the etcd watches that get its events.
 pub(crate) struct Feed {
     pub(crate) selection: Selection,
-    /// There is at least one.
+    /// The watches that get the events of this feed. Never empty.
     pub(crate) watchers: Watchers,
     /// All events up to this revision were sent.
     pub(crate) seen: Revision,
-    /// A feed that takes over the watches of another feed has no reader until its first turn.
+    /// The source of the events. None for a feed that takes over the watches of another feed, until
+    /// it is first served.
     reader: Option<Box<Reader>>,
-    /// Gives the feed a turn.
+    /// Queues the feed to be served by the task of its stream.
     waker: Waker,
 }
 
 impl Feed {
-    /// Gives a new feed its reader, which may start before its watch. The stream waits for progress
-    /// up to `wanted`.
+    /// Gives a new feed its reader, which may start at an earlier revision than its watch.
+    /// `requested_revision` is that of the stream's pending progress request, or 0.
     pub(crate) fn attach(&mut self, reader: Box<Reader>, wanted: Revision) {
         self.seen = reader.seen();
         reader.request_progress(wanted);
         self.reader = Some(reader);
     }
 
-    /// Takes what has arrived. The stream waits for progress up to `wanted`.
+    /// Takes the updates that have arrived, and opens a reader first if there is none.
+    /// `requested_revision` is that of the stream's pending progress request, or 0.
     pub(crate) fn read(&mut self, client: &Client, wanted: Revision) -> Batch {
         if let Some(reader) = &mut self.reader {
             return reader.read(&self.selection, &self.waker);
@@ -132,7 +139,7 @@ impl Feed {
         }
     }
 
-    /// Waits for the next part of a large revision. After the last one, the feed gets turns again.
+    /// Waits for the next part of a large revision. After the last part, the feed is queued again.
     pub(crate) async fn next_part(&mut self) -> Result<EncodedChange, WatchError> {
         let reader = self.reader.as_mut().expect("the first part was read");
         let part = reader.next_part(&self.selection).await?;
@@ -143,8 +150,8 @@ impl Feed {
     }
 }
 
-/// Puts a feed into the queue of those that need a turn. So the task of a stream never visits feeds
-/// without news.
+/// A waker that puts a feed into the queue of ready feeds. So the task of a stream never visits
+/// feeds without updates.
 struct Turn {
     feed: FeedId,
     turns: mpsc::UnboundedSender<FeedId>,
@@ -157,7 +164,7 @@ impl Wake for Turn {
     }
 }
 
-/// The feeds of a stream.
+/// The feeds of one watch stream.
 pub(crate) struct Feeds {
     feeds: HashMap<FeedId, Feed>,
     shared: HashMap<Selection, FeedId>,
@@ -168,7 +175,8 @@ pub(crate) struct Feeds {
 }
 
 impl Feeds {
-    /// `turns` receives a feed when it needs a turn. The feed may be gone by then.
+    /// Creates an empty set of feeds. `ready_feeds` receives the id of each feed that needs to be
+    /// served. The feed may be gone by then.
     pub(crate) fn new(turns: mpsc::UnboundedSender<FeedId>) -> Self {
         Self {
             feeds: HashMap::new(),
@@ -198,7 +206,7 @@ impl Feeds {
         }
     }
 
-    /// Adds a watch with an id that is free. Returns its new feed, unless it has joined another one.
+    /// Adds a watch with an unused id. Returns its new feed, unless it has joined an existing feed.
     pub(crate) fn add(
         &mut self,
         watch_id: i64,
@@ -220,7 +228,7 @@ impl Feeds {
         self.feeds.get_mut(&id)
     }
 
-    /// Removes a watch, and its feed if no other watch needs that. Returns whether it existed.
+    /// Removes a watch, and its feed if no other watch uses it. Returns whether the watch existed.
     pub(crate) fn remove(&mut self, watch_id: i64) -> bool {
         let Some(id) = self.feed_of.remove(&watch_id) else {
             return false;
@@ -235,8 +243,8 @@ impl Feeds {
         true
     }
 
-    /// Lets the watches of a feed share, if it has caught up. Call it after the feed has received
-    /// something, which proves that its start is not compacted.
+    /// Merges a feed into the shared feed, or makes it the shared feed if it has caught up. Call
+    /// this after the feed has received an update, which proves that its start is not compacted.
     pub(crate) fn share(&mut self, id: FeedId) {
         if self.join_shared(id) {
             return;
@@ -251,8 +259,8 @@ impl Feeds {
         }
     }
 
-    /// Leaves a feed with one watch, for a revision that is too large to keep for the others. They
-    /// read it again, from a new feed.
+    /// Leaves only one watch in a feed, for a revision that is too large to buffer for the other
+    /// watches. They read that revision again, from a new feed.
     pub(crate) fn isolate(&mut self, id: FeedId, revision: Revision) {
         let Some(feed) = self.feeds.get_mut(&id) else {
             return;
@@ -261,7 +269,7 @@ impl Feeds {
 
         let mut others = std::mem::take(&mut feed.watchers);
         if let Some((watch_id, mut watcher)) = others.pop_first() {
-            // After some fragments, it cannot start again on another feed.
+            // Once the watch has received fragments, it cannot restart on another feed.
             watcher.has_joined = false;
             feed.watchers.insert(watch_id, watcher);
         }
@@ -270,19 +278,20 @@ impl Feeds {
         self.reopen(selection, revision - 1, others);
     }
 
-    /// Removes a feed that has ended, and returns the watches that end with it. The others continue
-    /// on a new feed.
+    /// Removes a feed that has failed, and returns the watches that end with it. The other watches
+    /// continue on a new feed.
     pub(crate) fn end(&mut self, id: FeedId, error: &WatchError) -> Vec<i64> {
         let Some(feed) = self.close(id) else {
             return Vec::new();
         };
 
         let continues = |watcher: &Watcher| match error {
-            // It does not need the revisions that are gone.
+            // A watch continues if it does not need the compacted revisions.
             WatchError::Compacted { oldest } => {
                 watcher.start >= *oldest && watcher.start > feed.seen + 1
             }
-            // The error may be older than the watch, such as the loss of a right that is back.
+            // The error may be older than the watch, such as the loss of a permission that was
+            // granted again.
             _ => watcher.has_joined,
         };
         let watchers = feed.watchers.into_iter();
@@ -296,13 +305,17 @@ impl Feeds {
         ended.into_keys().collect()
     }
 
-    /// Moves the watches of a feed to the shared one, if that has not passed them. Returns whether
-    /// it has done so.
+    /// Moves the watches of a feed to the shared feed, unless that is ahead of them. Returns
+    /// whether they were moved.
     fn join_shared(&mut self, id: FeedId) -> bool {
         let Some(feed) = self.feeds.get(&id).filter(|feed| may_share(feed)) else {
             return false;
         };
-        let Some(&shared_id) = self.shared.get(&feed.selection).filter(|it| **it != id) else {
+        let Some(&shared_id) = self
+            .shared
+            .get(&feed.selection)
+            .filter(|other| **other != id)
+        else {
             return false;
         };
         let [Some(feed), Some(shared)] = self.feeds.get_disjoint_mut([&id, &shared_id]) else {
@@ -322,7 +335,7 @@ impl Feeds {
         true
     }
 
-    /// Makes a feed the shared one of its selection, if there is none.
+    /// Makes a feed the shared feed of its selection, if the selection has none.
     fn offer(&mut self, id: FeedId) {
         if let Some(feed) = self.feeds.get(&id)
             && may_share(feed)
@@ -332,7 +345,8 @@ impl Feeds {
         }
     }
 
-    /// Opens a feed for watches that have all events up to `seen`, if there are any.
+    /// Opens a new feed for watches that have all events up to `seen_revision`. Does nothing
+    /// without watches.
     fn reopen(&mut self, selection: Selection, seen: Revision, mut watchers: Watchers) {
         let Some(start) = watchers.values().map(|watcher| watcher.start).min() else {
             return;
@@ -377,7 +391,8 @@ impl Feeds {
     }
 }
 
-/// A watch without a permit is alone in its feed, so the first watch speaks for all.
+/// Whether a feed may be shared. A watch without a permit is alone in its feed, so checking the
+/// first watch is enough.
 fn may_share(feed: &Feed) -> bool {
     let first = feed.watchers.values().next();
     first.is_some_and(|watcher| watcher.permit.is_some())
@@ -409,12 +424,12 @@ mod tests {
         assert!(!watcher.is_progress_due(5, true, interval));
         assert!(watcher.is_progress_due(1000, true, interval));
 
-        // The store's regular report comes a little earlier than an interval after the last message.
+        // The store's regular report comes a little less than an interval after the last message.
         tokio::time::advance(Duration::from_secs(4)).await;
         assert!(watcher.is_progress_due(5, true, interval));
     }
 
-    /// Feeds for watches of one key, with ids from 0 on, which are created at revision 10.
+    /// Creates watches of one key at revision 10, with these start revisions and ids from 0 on.
     fn starting_at(starts: &[Revision]) -> Feeds {
         let mut feeds = Feeds::new(mpsc::unbounded_channel().0);
         for (watch_id, &start) in (0..).zip(starts) {
@@ -430,7 +445,7 @@ mod tests {
         feeds.share(id);
     }
 
-    /// The watches of each feed.
+    /// Returns the watch ids of each feed.
     fn groups(feeds: &Feeds) -> Vec<Vec<i64>> {
         let ids = |feed: &Feed| feed.watchers.keys().copied().collect();
         let mut groups: Vec<Vec<i64>> = feeds.feeds.values().map(ids).collect();
@@ -438,7 +453,7 @@ mod tests {
         groups
     }
 
-    /// The next revision that the feed of a watch reads, and the next one that the watch gets.
+    /// Returns the next revision that the feed of a watch reads, and the next that the watch gets.
     fn next(feeds: &Feeds, watch_id: i64) -> (Revision, Revision) {
         let feed = &feeds.feeds[&feeds.feed_of[&watch_id]];
         let start = feed.watchers[&watch_id].start;

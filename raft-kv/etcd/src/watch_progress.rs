@@ -1,10 +1,10 @@
-//! Decides when a stream of watches answers a request for progress, and with which revision.
+//! Decides when a watch stream responds to a progress request, and with which revision.
 //!
-//! The answer is for all watches of the stream, and a client resumes each of them after its
-//! revision. So every watch must have sent all events up to it, none may have sent a later one, and
-//! none may start after the next revision.
+//! The response is for all watches of the stream, and a client resumes each of them after its
+//! revision. So every watch must have sent all events up to that revision, none may have sent a
+//! later event, and none may start after the next revision.
 //!
-//! Only a request and its answer visit all watches. Everything else takes constant time.
+//! Only a progress request and its response visit all watches. Everything else takes constant time.
 
 use std::collections::HashMap;
 
@@ -13,13 +13,13 @@ use raft_kv_api::Revision;
 /// The progress of the watches of a stream.
 pub(crate) struct Progress {
     watches: HashMap<i64, Position>,
-    /// The newest revision that a message of the stream has named.
+    /// The newest revision in the header of any message of the stream.
     newest: Revision,
-    /// The client waits until all watches have reached this revision.
+    /// The revision of the pending progress request, which all watches have to reach.
     requested: Option<Revision>,
-    /// Whether the store was asked for that revision.
+    /// Whether the store was already asked to report progress up to the requested revision.
     is_asked: bool,
-    /// The number of watches that have not reached it.
+    /// The number of watches that have not reached the requested revision.
     behind: usize,
 }
 
@@ -71,21 +71,24 @@ impl Progress {
         }
     }
 
-    /// Records the revision in the header of a message.
+    /// Records the revision in the header of a sent message.
     pub(crate) fn note(&mut self, revision: Revision) {
         self.newest = self.newest.max(revision);
     }
 
-    /// Asks all watches to reach a revision, or the newest one of the stream.
+    /// Starts a progress request for `revision`, or for the newest revision sent if that is higher.
     pub(crate) fn request(&mut self, revision: Revision) {
         let revision = revision.max(self.newest);
-        let behind = self.watches.values().filter(|it| it.seen < revision);
-        self.behind = behind.count();
+        self.behind = self
+            .watches
+            .values()
+            .filter(|position| position.seen < revision)
+            .count();
         self.requested = Some(revision);
         self.is_asked = false;
     }
 
-    /// Returns the revision that the store must be asked for, once for each request.
+    /// Returns the revision up to which the store must report progress, once for each request.
     pub(crate) fn take_question(&mut self) -> Option<Revision> {
         if std::mem::replace(&mut self.is_asked, true) {
             return None;
@@ -93,14 +96,14 @@ impl Progress {
         self.requested
     }
 
-    /// Returns the revision of the answer to the request, if it must be sent now.
+    /// Returns the revision of the progress response, if that response must be sent now.
     pub(crate) fn take_answer(&mut self) -> Option<Revision> {
         let requested = self.requested?;
         if self.behind > 0 {
             return None;
         }
 
-        // One watch has sent newer events meanwhile, so the others have to catch up with it.
+        // One watch has sent newer events meanwhile, so the other watches have to catch up with it.
         if self.newest > requested {
             self.request(requested);
             return self.take_answer();
@@ -108,7 +111,8 @@ impl Progress {
 
         self.requested = None;
 
-        // As in etcd, there is no answer while a watch is in the future. The client asks again.
+        // As in etcd, there is no response while a watch starts in the future. The client asks
+        // again.
         let is_in_future = |position: &Position| position.start > requested + 1;
         if self.watches.values().any(is_in_future) {
             return None;
@@ -116,7 +120,7 @@ impl Progress {
         Some(requested)
     }
 
-    /// The requested revision. Without a request it is 0, which every watch has reached.
+    /// Returns the requested revision. Without a request it is 0, which every watch has reached.
     pub(crate) fn wanted(&self) -> Revision {
         self.requested.unwrap_or(0)
     }

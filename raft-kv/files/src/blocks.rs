@@ -10,10 +10,11 @@
 //!
 //! Types are encoded with postcard, without anything between them. Each block ends with a CRC-32C,
 //! little-endian, of the file's name, the block's offset (8 bytes, little-endian) and its content.
-//! So a block is valid only at its place.
+//! So a block is valid only at its own position.
 //!
 //! A *length block* has 8 bytes of content: the length of the next block's content, little-endian.
-//! A reader can search for length blocks, so it finds the blocks after damage without the table.
+//! A reader can search for length blocks, so it finds the blocks after corruption without the
+//! table.
 //!
 //! The content of a *compressed* block is an LZ4 block, zeros up to an eighth of the original
 //! length, the original length and the compressed length (4 bytes each, little-endian). If the
@@ -37,23 +38,26 @@ const VERSION: u8 = 1;
 const CHECKSUM_BYTES: u64 = 4;
 const LAST_BLOCK_BYTES: u64 = 8 + CHECKSUM_BYTES;
 const LENGTH_BLOCK_BYTES: usize = 12;
-/// A disk loses whole pages, so a search reads one at a time.
+/// The read size of a search for length blocks, because a disk loses whole pages.
 const PAGE_BYTES: u64 = 4096;
-/// Limits on the size of files also limit the memory for them, so a block may not shrink further.
+/// The highest compression ratio; a block that shrinks more is padded. So a limit on the size of
+/// files also limits the memory for their content.
 const COMPRESSION_MAX: usize = 8;
-/// Compression must save this part of a block. If it does not, it is not tried for some blocks.
+/// A block is stored compressed only if that saves at least its length divided by this.
 const SAVING_MIN: usize = 8;
+/// How many blocks are written uncompressed after one that did not compress well.
 const PLAIN_BLOCKS: u32 = 15;
-/// Limits on the original length of a compressed block, and on the number of elements in any block.
-/// Files from other nodes must not fill the memory. A block ends after about 16 KiB, so only its
-/// last element can be large.
+/// The limit on the decompressed length of a block, so that files from other nodes cannot fill the
+/// memory. A block ends after about 16 KiB, so only its last element can be large.
 const ORIGINAL_BYTES_MAX: usize = 64 << 20;
+/// The limit on the number of elements in a block, which bounds the memory to decode it.
 pub(super) const ELEMENTS_MAX: usize = 1 << 16;
 const WRITE_BYTES: usize = 256 << 10;
-/// A sync of the log may have to wait for this much of a large file.
+/// A large file is synced each time it has grown by this much, because a sync of the log may have
+/// to wait for its unsynced bytes.
 const SYNC_BYTES: u64 = 8 << 20;
 
-/// The place of a block in its file. The length includes the checksum.
+/// The position and length of a block in its file. The length includes the checksum.
 #[derive(Clone, Copy, Serialize, Deserialize)]
 pub(super) struct Block {
     pub(super) offset: u64,
@@ -61,13 +65,13 @@ pub(super) struct Block {
 }
 
 impl Block {
-    /// The block at an offset whose content has this length.
+    /// The block that starts at `offset` and has `length` bytes of content.
     pub(super) fn with_content(offset: u64, length: usize) -> Self {
         let bytes = (length as u64).saturating_add(CHECKSUM_BYTES);
         Self { offset, bytes }
     }
 
-    /// The length block before it.
+    /// The length block that precedes this block.
     pub(super) fn length_block(self) -> Self {
         let offset = self.offset.saturating_sub(LENGTH_BLOCK_BYTES as u64);
         Self::with_content(offset, size_of::<u64>())
@@ -79,7 +83,7 @@ impl Block {
     }
 }
 
-/// Without this, serde would encode one byte at a time.
+/// Serializes a slice as a byte string. By default, serde would encode one byte at a time.
 pub(super) fn as_bytes<S: Serializer>(bytes: &[u8], to: S) -> Result<S::Ok, S::Error> {
     to.serialize_bytes(bytes)
 }
@@ -88,11 +92,11 @@ fn checksum(name_checksum: u32, offset: u64, content: &[u8]) -> [u8; 4] {
     crc32c_append(crc32c_append(name_checksum, &offset.to_le_bytes()), content).to_le_bytes()
 }
 
-/// Writes a file from its start to its end.
+/// Writes a block file sequentially, from its start to its end.
 pub(super) struct BlockWriter<'a> {
     file: &'a dyn FileHandle,
     name_checksum: u32,
-    /// The bytes after those that are `written`.
+    /// The bytes that are not written to the file yet.
     buffer: Vec<u8>,
     written: u64,
     /// Where the unfinished block begins in the buffer.
@@ -103,7 +107,8 @@ pub(super) struct BlockWriter<'a> {
 }
 
 impl<'a> BlockWriter<'a> {
-    /// `name` is the name that the file will get.
+    /// Creates a writer for an empty file. `name` is the file's final name, which the checksums
+    /// cover.
     pub(super) fn new(
         file: &'a dyn FileHandle,
         name: &str,
@@ -120,7 +125,7 @@ impl<'a> BlockWriter<'a> {
         }
     }
 
-    /// Continues a file for which [`pause`](Self::pause) has returned this length.
+    /// Resumes a file at the length that [`pause`](Self::pause) has returned.
     pub(super) fn after(self, written: u64) -> Self {
         Self { written, ..self }
     }
@@ -131,7 +136,7 @@ impl<'a> BlockWriter<'a> {
         Ok(self.written)
     }
 
-    /// Adds something to the unfinished block.
+    /// Encodes a value, and appends it to the unfinished block.
     pub(super) fn add(&mut self, value: &impl Serialize) -> io::Result<()> {
         let added = postcard::to_io(value, &mut self.buffer);
         added.map(drop).map_err(io::Error::other)
@@ -148,7 +153,8 @@ impl<'a> BlockWriter<'a> {
         self.end_block()
     }
 
-    /// Ends the unfinished block, and compresses it if that pays. A length block comes before it.
+    /// Ends the unfinished block, compresses it if that saves enough, and puts a length block
+    /// before it.
     pub(super) fn end_compressed_block(&mut self) -> io::Result<Block> {
         let mut content = self.buffer.split_off(self.block_start);
         let length = content.len();
@@ -165,8 +171,8 @@ impl<'a> BlockWriter<'a> {
             None => self.plain_blocks -= 1,
         }
 
-        let lengths = [length, compressed_length].map(|it| (it as u32).to_le_bytes());
-        let lengths = lengths.as_flattened();
+        let encoded_lengths = [length, compressed_length].map(|bytes| (bytes as u32).to_le_bytes());
+        let lengths = encoded_lengths.as_flattened();
         self.block(&((content.len() + lengths.len()) as u64).to_le_bytes())?;
         self.buffer.extend(content);
         self.block(lengths)
@@ -224,21 +230,23 @@ pub(super) fn remove(files: &impl Files, path: &Path) {
     }
 }
 
-/// Returns a handle for one read of a file.
+/// A function that returns a handle for one read of a file.
 pub(super) type Open = dyn Fn(&Path) -> io::Result<Arc<dyn FileHandle>> + Send + Sync;
 
-/// A complete file. Its methods wait for the disk.
+/// A complete, immutable file of checksummed blocks. Its methods block on disk I/O.
 pub struct BlockFile {
     pub(super) bytes: u64,
     pub(super) path: PathBuf,
     name_checksum: u32,
     open: Arc<Open>,
-    /// What a reader has found to be wrong. The node then replaces the file.
+    /// A description of the first corruption that a reader has found. The node then replaces the
+    /// file.
     pub(super) damage: OnceLock<String>,
 }
 
 impl BlockFile {
-    /// `name` is the final name, even if the file is still at another `path`.
+    /// Describes an existing file without reading it. `name` is its final name, even if the file is
+    /// still at another `path`.
     pub(super) fn new(path: PathBuf, name: &str, bytes: u64, open: Arc<Open>) -> Self {
         Self {
             bytes,
@@ -249,21 +257,21 @@ impl BlockFile {
         }
     }
 
-    /// Marks the file as damaged, and returns the error for the reader.
+    /// Marks the file as corrupt, and returns the error for the reader.
     pub(super) fn damaged(&self, why: impl fmt::Display) -> io::Error {
         let why = self.damage.get_or_init(|| why.to_string());
         let what = format!("{}: {why}", self.path.display());
         io::Error::new(ErrorKind::InvalidData, Damage(what))
     }
 
-    /// The path and the damage in words, if a reader has found any.
+    /// The file's path and a description of its corruption, if a reader has found any.
     pub(super) fn known_damage(&self) -> Option<(PathBuf, String)> {
         let why = self.damage.get()?;
         Some((self.path.clone(), format!("{}: {why}", self.path.display())))
     }
 
-    /// Marks the file as damaged if another program has deleted or replaced it, or if it cannot be
-    /// opened any more.
+    /// Marks the file as corrupt if another process has deleted or replaced it, or if it can no
+    /// longer be opened.
     pub(super) fn check_name(&self, files: &impl Files) {
         let length = || files.open_read(&self.path)?.len();
         match length().or_else(|_| length()) {
@@ -277,7 +285,8 @@ impl BlockFile {
         };
     }
 
-    /// Reads some bytes, which `is_sound` must accept.
+    /// Reads a range of bytes. Marks the file as corrupt if two attempts fail, or `is_intact`
+    /// rejects their bytes.
     pub(super) fn read_at(
         &self,
         place: Range<u64>,
@@ -290,7 +299,7 @@ impl BlockFile {
 
         let file = (self.open)(&self.path).map_err(|error| match error.kind() {
             ErrorKind::NotFound => self.damaged(error),
-            // For example, too many files are open. That says nothing about this one.
+            // Other errors, such as too many open files, do not mean that this file is corrupt.
             _ => error,
         })?;
 
@@ -307,7 +316,7 @@ impl BlockFile {
             is_sound(&bytes).then_some(bytes).ok_or_else(wrong)
         };
 
-        // One failed read is no reason to give up the file.
+        // Retry once, because a single failed read does not prove corruption.
         let read = read().or_else(|_| read());
         read.map_err(|error| self.damaged(error))
     }
@@ -343,8 +352,8 @@ impl BlockFile {
         Some((bytes, flipped))
     }
 
-    /// Searches for the first intact length block from an offset on, and returns the block whose
-    /// length it has. That one may be damaged.
+    /// Searches for the first intact length block at or after `from`, and returns the block that
+    /// follows it. The returned block may be corrupt.
     pub(super) fn find_after_length(&self, from: u64) -> Option<Block> {
         // The bytes before `end` at which a length block may still begin.
         let mut window = Vec::new();
@@ -382,7 +391,7 @@ impl BlockFile {
         is_intact.then(|| Block::with_content(next, length as usize))
     }
 
-    /// Reads the original content of a compressed block.
+    /// Reads a compressed block, and returns its decompressed content.
     pub(super) fn read_compressed(&self, block: Block) -> io::Result<Vec<u8>> {
         let mut content = self.read(block)?;
         let wrong = || self.damaged("a block cannot be decompressed");
@@ -396,7 +405,7 @@ impl BlockFile {
             return Ok(content);
         }
 
-        // The file may come from another node.
+        // Limit the claimed length, because the file may come from another node.
         let is_limited = length <= ORIGINAL_BYTES_MAX.min(rest.len() * COMPRESSION_MAX);
         let compressed = rest
             .get(..compressed)
@@ -419,7 +428,7 @@ impl BlockFile {
         Ok(all)
     }
 
-    /// Reads the table.
+    /// Reads the table of blocks at the end of the file.
     pub(super) fn read_table<T: DeserializeOwned>(&self) -> io::Result<T> {
         let end = self.bytes.saturating_sub(LAST_BLOCK_BYTES);
         let last = self.read(Block {
@@ -437,12 +446,12 @@ impl BlockFile {
     }
 }
 
-/// The content of an error of [`BlockFile::damaged`].
+/// The cause inside an I/O error that [`BlockFile::mark_corrupt`] returns.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
 struct Damage(String);
 
-/// Whether an error means that a [`BlockFile`] is damaged.
+/// Whether an error means that a [`BlockFile`] is corrupt.
 pub(super) fn is_damage(error: &io::Error) -> bool {
     matches!(error.get_ref(), Some(cause) if cause.is::<Damage>())
 }
@@ -482,7 +491,7 @@ pub(crate) mod tests {
     /// The content of a compressed block of zeros, which claims an original length.
     fn zeros(length: usize, claimed: usize, padded: usize) -> Vec<u8> {
         let mut compressed = lz4_flex::block::compress(&vec![0; length]);
-        let lengths = [claimed, compressed.len()].map(|it| (it as u32).to_le_bytes());
+        let lengths = [claimed, compressed.len()].map(|bytes| (bytes as u32).to_le_bytes());
         compressed.resize(compressed.len().max(padded), 0);
         [compressed, lengths.concat()].concat()
     }

@@ -1,4 +1,4 @@
-//! The files of the store in a data directory: opens, loads and checks them.
+//! The files of the store in a data directory: opens, loads and scrubs them.
 
 use std::io;
 use std::marker::PhantomData;
@@ -22,7 +22,7 @@ use crate::{HoldsStore, StoreBackend, StoreWorker};
 
 const MARK_DAMAGED: &str = "mark a corrupt data file";
 
-/// The files of a [`StoreBackend`] with the state `M`.
+/// The data files and history files of a [`StoreBackend`] whose state machine is `M`.
 pub struct StoreFiles<F, M = Sessions<Store>> {
     pub data: DataFiles<F>,
     state: PhantomData<fn() -> M>,
@@ -49,7 +49,8 @@ impl<F: Files, M: HoldsStore> BackendFiles<F> for StoreFiles<F, M> {
 
     const KIND: StateKind = StateKind::Store;
 
-    /// Only opens the data files. The keeper lists the history files when it knows the cluster.
+    /// Opens only the data files. The [`HistoryKeeper`](crate::history::HistoryKeeper) lists the
+    /// history files later, when it knows the cluster id.
     fn open(
         files: F,
         dir: &Path,
@@ -139,8 +140,9 @@ impl<F: Files, M: HoldsStore> BackendFiles<F> for StoreFiles<F, M> {
     }
 }
 
-/// If items are missing, marks the damaged files. A repair follows, after which the node must not
-/// rely on them. Another failure must not make the next start give them up.
+/// Converts an error from loading a checkpoint. If items are missing, marks the corrupt data files,
+/// because the node must not rely on them after the repair that follows. Other failures mark
+/// nothing, so that the next start still uses the files.
 fn on_load_error<F: Files>(data: &DataFiles<F>, error: io::Error) -> LoadError {
     let Some(missing) = MissingItems::in_error(&error) else {
         return error.into();

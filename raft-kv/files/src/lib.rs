@@ -1,12 +1,12 @@
 //! The history files and data files of the key-value store.
 //!
-//! This crate is internal. Programs use `raft-kv`.
+//! This crate is internal. Applications use `raft-kv`.
 //!
 //! - [`history`]: old revisions, for watches and for reads of the past.
 //! - [`data`]: the keys of a large store. Its snapshot only lists them.
-//! - [`blocks`]: the format that both kinds of files share.
-//! - [`trailer`]: the end of a snapshot, with which a damaged one can be read.
-//! - [`objects`]: what members fetch from these files.
+//! - [`block_file`]: the format that both kinds of files share.
+//! - [`snapshot_trailer`]: the checksums and parity with which a corrupt snapshot can be read.
+//! - [`fetch_objects`]: the items and changes that members fetch from each other's files.
 //!
 //! [`StoreBackend`] connects them to a node. It decides without I/O, and a [`StoreWorker`] runs its
 //! jobs.

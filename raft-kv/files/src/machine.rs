@@ -1,11 +1,12 @@
-//! Finds the key-value store in the state of a replica.
+//! Access to the key-value store inside a replica's state machine, and images of that state.
 
 use std::io::{self, Write};
 
 use raft_kv_store::Store;
 use raft_node_machine::{Hosted, SessionTable, Sessions, StateMachine};
 
-/// A state that contains the store: its sessions in a node, or a stand-in of the simulator.
+/// A state machine that contains the store: `Sessions<Store>` on a node, or a wrapper in the
+/// simulator.
 pub trait HoldsStore: StateMachine {
     fn store(&self) -> &Store;
 
@@ -61,7 +62,7 @@ impl StoreImage {
         &self.store
     }
 
-    /// Writes what comes before the store, and returns the store.
+    /// Writes the session table, which precedes the store in a snapshot, and returns the store.
     pub(crate) fn write_before_store(self, out: &mut dyn Write) -> io::Result<Box<Store>> {
         if let Some(sessions) = self.sessions {
             sessions.write_before_state(Store::KIND, out)?;

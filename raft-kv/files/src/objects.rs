@@ -3,7 +3,8 @@
 //! # Format
 //!
 //! The name of an object is a number and the field of a [`StoreObject`], encoded with postcard.
-//! Items have 3 and the history 4. The [node](raft_node_replica::objects) has the lower numbers.
+//! Items have 3 and the history 4. The [node's objects](raft_node_replica::objects) have the lower
+//! numbers.
 //!
 //! Data files and history files differ between members, and so are no objects.
 
@@ -16,26 +17,28 @@ use serde::Deserialize;
 const ITEMS: u32 = 3;
 const HISTORY: u32 = 4;
 
-/// Something whose blocks are equal on every member that has them.
+/// Data of the store that members fetch from each other. Its blocks are identical on every member
+/// that has them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum StoreObject {
     /// The items of the store. The id of a block is the revision and the step of an item. Its
     /// content is a record of a data file that contains the value.
     Items {
-        /// Whether to look for items that are in no data file. That visits all keys.
+        /// Whether the source also looks for items that are in no data file, which scans all its
+        /// keys.
         in_memory_too: bool,
     },
     /// The changes of the store. The id of a block is a revision, and the number of earlier changes
     /// in it. Its content is a record of a history file. A revision without changes has one empty
     /// block.
     History {
-        /// The revision whose changes lack the previous key-values.
+        /// The compacted revision, whose changes are sent without their previous key-values.
         compacted: Revision,
     },
 }
 
 impl StoreObject {
-    /// The name in a request.
+    /// Encodes the name by which a fetch request refers to this object.
     #[must_use]
     pub fn name(self) -> Bytes {
         let name = match self {
@@ -45,7 +48,8 @@ impl StoreObject {
         name.expect("memory takes every name").into()
     }
 
-    /// None if the name belongs to another object, for example of a newer release.
+    /// Decodes an object's name. None if it names another object, for example one of a newer
+    /// release.
     #[must_use]
     pub fn with_name(name: &[u8]) -> Option<Self> {
         match postcard::take_from_bytes(name).ok()? {
@@ -61,7 +65,7 @@ fn decode_all<'a, T: Deserialize<'a>>(bytes: &'a [u8]) -> Option<T> {
     rest.is_empty().then_some(value)
 }
 
-/// The block of an item.
+/// The id of the block in which an item is fetched.
 #[must_use]
 pub fn item_block(id: ItemId) -> BlockId {
     BlockId {
@@ -70,7 +74,7 @@ pub fn item_block(id: ItemId) -> BlockId {
     }
 }
 
-/// The item in a block.
+/// The id of the item that a fetched block contains.
 #[must_use]
 pub fn block_item(block: BlockId) -> ItemId {
     ItemId {

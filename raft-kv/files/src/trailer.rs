@@ -1,5 +1,5 @@
-//! The trailer of a node's snapshot of the store, with which `raft-kv recover` reads a damaged
-//! file. Nodes skip it.
+//! The trailer of a store's snapshot: checksums and parity, with which `raft-kv recover` reads a
+//! corrupt file. Nodes skip the trailer.
 //!
 //! # Format
 //!
@@ -14,7 +14,7 @@
 //!
 //! A signpost says where a reader can resume in its block. Its checksum is the CRC-32C of the
 //! snapshot's index and term, the number of the block (8 bytes each), the block's content, and the
-//! rest of the signpost. So it also proves that the block is intact, after any damage before it.
+//! rest of the signpost. So it also proves that the block is intact, even after earlier corruption.
 //!
 //! | kind | what begins at the offset | number and step |
 //! |---|---|---|
@@ -39,11 +39,11 @@ use raft_node_machine::wire::{self, SnapshotHead};
 use crate::StoreImage;
 
 const SIGNPOST_BYTES: usize = 19;
-/// A page of the disk lies in two blocks.
+/// The minimum number of parity blocks. One lost disk page spans two blocks.
 const PARITY_BLOCKS_MIN: usize = 2;
 const PARITY_BLOCKS_MAX: usize = 16;
 
-/// A position at which a reader can resume.
+/// A position in a snapshot at which a reader can resume decoding after corruption.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Landmark {
     Id { after: ItemId },
@@ -52,7 +52,7 @@ pub enum Landmark {
 }
 
 impl Landmark {
-    /// Kind, number and step.
+    /// Encodes the landmark as the kind, number and step of a signpost.
     fn fields(self) -> (u8, u64, u32) {
         match self {
             Self::Id { after } => (1, after.revision, after.step),
@@ -77,16 +77,18 @@ impl Landmark {
     }
 }
 
-/// The sizes of the parts of a payload.
+/// The offsets and sizes of a payload's trailer, which follow from the length of its content.
 #[derive(Clone, Copy)]
 struct Sizes {
     content: usize,
 }
 
 impl Sizes {
-    /// None if no payload with a trailer has this length.
+    /// Derives the layout from the length of a payload. None if no payload with a trailer has this
+    /// length.
     fn of_payload(bytes: usize) -> Option<Self> {
-        let counts = (PARITY_BLOCKS_MIN..=PARITY_BLOCKS_MAX).filter(|it| it.is_power_of_two());
+        let counts =
+            (PARITY_BLOCKS_MIN..=PARITY_BLOCKS_MAX).filter(|count| count.is_power_of_two());
         let mut possible = counts.filter_map(|parity_blocks| {
             let rest = bytes.checked_sub(MAGIC.len() + parity_blocks * BLOCK_BYTES)?;
             let blocks = rest.div_ceil(BLOCK_BYTES + SIGNPOST_BYTES);
@@ -114,13 +116,13 @@ impl Sizes {
     }
 }
 
-/// The checksum of a signpost before the content of its block.
+/// The initial value of a signpost's checksum, which covers the snapshot's id and the block number.
 fn first_checksum(last: LogId, block: usize) -> u32 {
     let numbers = [last.index.0, last.term.0, block as u64];
     crc32c(numbers.map(u64::to_le_bytes).as_flattened())
 }
 
-/// Combines the first bytes of `to` with `bytes`, which must not be longer.
+/// XORs `bytes` into the start of `to`, which must be at least as long.
 fn xor(to: &mut [u8], bytes: &[u8]) {
     let (to, to_rest) = to.split_at_mut(bytes.len()).0.as_chunks_mut();
     let (words, rest) = bytes.as_chunks();
@@ -191,8 +193,9 @@ impl Landmarks {
     /// The signpost of a block, without its checksum.
     fn encode(&self, block: usize) -> Vec<u8> {
         let found = self.0.get(block).copied().flatten();
-        let (offset, (kind, number, step)) =
-            found.map_or((0, (0, 0, 0)), |(offset, it)| (offset, it.fields()));
+        let (offset, (kind, number, step)) = found.map_or((0, (0, 0, 0)), |(offset, landmark)| {
+            (offset, landmark.fields())
+        });
 
         let mut bytes = vec![kind];
         bytes.put_u16_le((offset % BLOCK_BYTES) as u16);
@@ -202,14 +205,14 @@ impl Landmarks {
     }
 }
 
-/// Computes checksums and parity of what passes through it.
+/// A writer that computes the checksums and parity of a snapshot's content, for its trailer.
 struct Summing<'a> {
     out: &'a mut dyn Write,
     last: LogId,
     position: usize,
     /// For each block.
     checksums: Vec<u32>,
-    /// The most parity blocks that may be needed.
+    /// The running parity, in as many blocks as the trailer may need.
     parity: Vec<[u8; BLOCK_BYTES]>,
 }
 
@@ -271,12 +274,13 @@ pub struct Payload {
     bytes: Vec<u8>,
     /// For each block.
     is_intact: Vec<bool>,
-    /// By their offsets.
+    /// The landmarks in intact blocks, by their offsets in the payload.
     landmarks: BTreeMap<usize, Landmark>,
 }
 
 impl Payload {
-    /// Restores what the parity allows, and checks the blocks after the first damage.
+    /// Repairs the blocks that the parity can restore, and verifies the blocks after the first
+    /// corruption.
     pub fn new(last: LogId, combined: CombinedSnapshot) -> Self {
         let verified = combined.verified.div_ceil(BLOCK_BYTES);
         let blocks = combined.payload.len().div_ceil(BLOCK_BYTES);
@@ -289,7 +293,8 @@ impl Payload {
             return payload;
         };
 
-        // A block with a part of the trailer may be damaged although its content is intact.
+        // A block that contains a part of the trailer may be corrupt although its content is
+        // intact.
         let mut doubtful = combined.doubtful;
         doubtful.retain(|&block| {
             block >= sizes.content / BLOCK_BYTES || payload.signpost(last, sizes, block).is_none()
@@ -305,7 +310,7 @@ impl Payload {
         payload
     }
 
-    /// The rest of the signpost of a block, if both are intact.
+    /// A block's signpost without its checksum, if both the block and the signpost are intact.
     fn signpost(&self, last: LogId, sizes: Sizes, block: usize) -> Option<&[u8]> {
         let start = block * BLOCK_BYTES;
         let content = (self.bytes).get(start..sizes.content.min(start + BLOCK_BYTES))?;
@@ -316,7 +321,8 @@ impl Payload {
         (checksum == u32::from_le_bytes(*stored)).then_some(rest)
     }
 
-    /// Restores each of these blocks that shares its parity with no other one of them.
+    /// Rebuilds each corrupt block from the parity, unless another corrupt block shares that
+    /// parity.
     fn restore(&mut self, sizes: Sizes, damaged: &[usize]) {
         let step = sizes.parity_blocks();
         for first in 0..step {
@@ -350,7 +356,8 @@ impl Payload {
             let landmark = Landmark::from_fields(kind, fields.get_u64_le(), fields.get_u32_le());
 
             let offset = block * BLOCK_BYTES + usize::from(offset);
-            self.landmarks.extend(landmark.map(|it| (offset, it)));
+            self.landmarks
+                .extend(landmark.map(|landmark| (offset, landmark)));
             if let Some(is_intact) = self.is_intact.get_mut(block) {
                 *is_intact = true;
             }
@@ -364,14 +371,20 @@ impl Payload {
     /// The intact bytes from an offset on, up to the next hole.
     pub fn intact_from(&self, offset: usize) -> &[u8] {
         let first = offset / BLOCK_BYTES;
-        let intact = self.is_intact.iter().skip(first).take_while(|it| **it);
+        let intact = self
+            .is_intact
+            .iter()
+            .skip(first)
+            .take_while(|is_intact| **is_intact);
         let end = self.bytes.len().min((first + intact.count()) * BLOCK_BYTES);
         self.bytes.get(offset..end).unwrap_or_default()
     }
 
     /// The landmarks in intact blocks with their offsets, in ascending order.
     pub fn landmarks(&self) -> impl Iterator<Item = (usize, Landmark)> {
-        self.landmarks.iter().map(|(&offset, &it)| (offset, it))
+        self.landmarks
+            .iter()
+            .map(|(&offset, &landmark)| (offset, landmark))
     }
 }
 

@@ -1,4 +1,4 @@
-//! Finds the damaged data files and history files in the directory of a stopped node.
+//! Finds the corrupt data files and history files in the directory of a stopped node.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -14,11 +14,11 @@ use raft_node_replica::FoundDamage;
 use crate::data::{DataFiles, MissingItems};
 use crate::history::Archive;
 
-/// Shown for a data file whose name is unknown.
+/// The name under which a data file is reported if its real name is unknown.
 const ALL_DATA_FILES: &str = "data-*";
 
-/// Reads the data files and history files. `log` has the incarnation of the directory and the items
-/// that its snapshot lists. It is none if the log is damaged.
+/// Reads all data files and history files, and reports the corrupt ones. `log` has the incarnation
+/// of the directory and the items that its snapshot lists. It is None if the log is corrupt.
 #[must_use]
 pub fn verify(dir: &Path, log: Option<(Incarnation, Option<&ItemIds>)>) -> BackendFindings {
     let names = &OsFiles.list(dir).unwrap_or_default();
@@ -59,7 +59,7 @@ fn add_data_files(
     data.config.value_memory = 0;
     data.verify(|_| true);
     let damaged = data.catalog.damaged_files();
-    // Without the list of items, it is unknown whether the start needs the damaged ones.
+    // Without the list of items, it is unknown whether a start needs the corrupt files.
     findings.may_lack_parts |= items.is_none() && !damaged.is_empty();
     findings.files.extend(found_damage(FileKind::Data, damaged));
 
@@ -72,7 +72,7 @@ fn add_data_files(
     }
 }
 
-/// Takes the path and the damage of each file.
+/// Converts the path and the description of each corrupt file into a report.
 pub(crate) fn found_damage(
     kind: FileKind,
     files: Vec<(PathBuf, String)>,
@@ -81,14 +81,15 @@ pub(crate) fn found_damage(
     files.into_iter().map(found)
 }
 
-/// If items are missing although no file is damaged, a whole data file is gone.
+/// Reports a missing data file, if `error` says that items are missing although no file is corrupt.
 pub(crate) fn absent_data_file(error: &io::Error) -> Option<FoundDamage> {
-    let missing = MissingItems::in_error(error).filter(|missing| missing.damage.is_none())?;
+    let missing = MissingItems::in_error(error).filter(|missing| missing.corruption.is_none())?;
     let file = Path::new(ALL_DATA_FILES);
     Some(FoundDamage::new(FileKind::Data, file, missing.to_string()))
 }
 
-/// A damaged log may not tell the incarnation of its directory, so the names have to.
+/// The incarnations in the names of the data files, for a directory whose log is too corrupt to
+/// tell.
 fn incarnations_of_data_files(names: &[String]) -> BTreeSet<Incarnation> {
     let incarnation = |name: &String| {
         let (digits, _) = name.strip_prefix("data-")?.split_once('-')?;

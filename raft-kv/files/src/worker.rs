@@ -1,4 +1,4 @@
-//! The work on the files of the store that waits for the disk. Threads of the node run it.
+//! The blocking disk I/O on the store's files, which runs on the node's worker threads.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -21,7 +21,7 @@ use crate::history::{Archive, ChangeReader, HistoryResult, HistoryTask, HistoryW
 use crate::objects::block_item;
 use crate::{HoldsStore, StoreBackend, StoreImage, trailer};
 
-/// Work on the files of the store.
+/// A job on the store's files, for a worker thread.
 #[derive(Debug)]
 pub enum StoreJob {
     History(HistoryTask),
@@ -32,23 +32,24 @@ pub enum StoreJob {
     },
     /// Load the evicted values that the next command reads.
     LoadValues {
-        /// Their items.
+        /// The items whose values to load.
         items: Vec<Item>,
     },
-    /// Mark the damaged data files, so that the next start does not use the snapshot, and stop.
+    /// Mark the corrupt data files, so that the next start does not use the snapshot, and stop the
+    /// node.
     GiveUpValues {
-        /// The damage, in words.
+        /// A description of the corruption.
         why: String,
     },
     /// Remove the items that incomplete transfers have left.
     RemoveStaged,
-    /// Find out which items of a checkpoint neither the files nor this copy of the store have.
+    /// Start the transfer of a checkpoint: find the items that neither the files nor `store` have.
     BeginItems {
         transfer: u64,
         list: Bytes,
         store: Box<Store>,
     },
-    /// Add the next of those items.
+    /// Store the next fetched items of the checkpoint.
     AddItems {
         transfer: u64,
         blocks: Vec<Block>,
@@ -73,7 +74,7 @@ impl StoreJob {
     }
 }
 
-/// The result of a job.
+/// The result of a [`StoreJob`].
 #[derive(Debug)]
 pub enum StoreResult {
     History(HistoryResult),
@@ -81,25 +82,25 @@ pub enum StoreResult {
     ValuesLoaded(Result<(), LostValues>),
     /// A snapshot was not taken, because evicted values cannot be read.
     LacksValues(LostValues),
-    /// The result of a job of the transfer with this number.
+    /// The result of storing fetched items, with the number of their transfer.
     Items(u64, io::Result<ItemsStored>),
 }
 
-/// How far the items of a checkpoint are stored.
+/// The progress of storing the items of a fetched checkpoint.
 #[derive(Debug)]
 pub enum ItemsStored {
-    /// These have to be fetched.
+    /// This node lacks these items, and has to fetch them.
     Missing(Vec<ItemId>),
-    /// This number of blocks is added. If there was another one, it has the wrong content.
+    /// This many blocks were stored. If the job had more, the next one had invalid content.
     Added(usize),
-    /// All are in durable files.
+    /// All items of the checkpoint are in durable files.
     Durable,
 }
 
-/// An object to read for a request, with what a thread needs for that.
+/// The object that a peer's fetch request names, with the state that a thread needs to read it.
 #[derive(Debug)]
 pub enum StoreObjectToRead {
-    /// With a copy of the store, items in memory count too.
+    /// Items from the data files. With a copy of the store, also items that are only in memory.
     Items { store: Option<Box<Store>> },
     History {
         archive: Archive,
@@ -107,13 +108,13 @@ pub enum StoreObjectToRead {
     },
 }
 
-/// Runs the jobs of one thread.
+/// Runs [`StoreJob`]s on one worker thread, writes snapshots, and serves fetch requests.
 pub struct StoreWorker<F: Files> {
     data: DataFiles<F>,
     history: HistoryWorker<F>,
-    /// The files with the items of the announced snapshots.
+    /// The data files of each announced snapshot, which stay readable for followers.
     held: BTreeMap<SnapshotFile, HeldFiles>,
-    /// The items of the checkpoint that this node fetches.
+    /// Stores the items of the checkpoint that this node is fetching.
     receiver: Option<ItemReceiver>,
 }
 
@@ -186,7 +187,7 @@ impl<M: HoldsStore, F: Files> BackendWorker<StoreBackend<M>, F> for StoreWorker<
                 Some(WorkerResult::Backend(StoreResult::ValuesLoaded(loaded)))
             }
             StoreJob::GiveUpValues { why } => {
-                // If marking fails, the next start finds the damage again.
+                // If marking fails, the next start finds the corruption again.
                 let _ = self.data.mark_damaged();
                 Some(WorkerResult::PartsLost(why))
             }
@@ -278,7 +279,8 @@ pub fn take_snapshot<F: Files>(
     // On a disk that is nearly full, the checkpoint must get its space before copies of items do.
     let checkpoint = plan.as_ref().filter(|_| form == SnapshotForm::Checkpoint);
     let draft = write_draft(snapshots, last, is_cancelled, |out| {
-        // This drops the image. The store must copy what it changes as long as that exists.
+        // Writing consumes the image. While an image exists, the store must copy whatever it
+        // changes.
         trailer::write_payload(out, head, checkpoint.map(|plan| &plan.ids), image)
     })?;
 

@@ -1,4 +1,4 @@
-//! The program of the guide: accounts that are replicated on three nodes.
+//! The application from the guide: accounts that are replicated on three nodes.
 //!
 //! Run `cargo run -p raft-node --example bank -- 1` in one terminal, and the same with 2 and 3 in
 //! two others.

@@ -5,8 +5,8 @@
 //! in two others. End the one that prints jobs, and another one continues.
 //!
 //! - **Time is in the commands.** `apply` reads no clock, so all nodes reach the same state.
-//! - **The worker's commands are bound to its term.** A leader that was replaced takes no more jobs,
-//!   even if it has not noticed that yet.
+//! - **The worker's commands are bound to its term.** A leader that was replaced takes no more
+//!   jobs, even if it has not noticed that yet.
 //! - **A job runs at least once.** It is due again if its worker has not finished it in time.
 
 use std::collections::BTreeMap;
@@ -22,7 +22,7 @@ const RETRY_PAUSE: Duration = Duration::from_millis(100);
 
 #[derive(Default, Serialize, Deserialize)]
 pub(crate) struct Queue {
-    /// The text of each job. The one that is due first comes first.
+    /// The text of each job, ordered by due time.
     pub(crate) jobs: BTreeMap<Slot, String>,
     last_id: u64,
 }
@@ -65,7 +65,8 @@ impl State for Queue {
 }
 
 impl Queue {
-    /// Postpones the first job that is due, for the time that a worker has.
+    /// Returns the first due job, and postpones it by `LEASE_MS`, so that it is retried if its
+    /// worker fails.
     fn take(&mut self, now_ms: u64) -> Option<(Slot, String)> {
         if self.next_due_ms() > now_ms {
             return None;

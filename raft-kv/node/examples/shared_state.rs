@@ -12,7 +12,7 @@ use raft_node::{
 pub(crate) struct Counter {
     /// The state. It is private until this state machine is the live one.
     count: Arc<AtomicU64>,
-    /// What the application reads. It could also be a map behind a lock.
+    /// The count that the application reads. It could also be a map behind a lock.
     shared: Arc<AtomicU64>,
 }
 
@@ -48,7 +48,8 @@ impl StateMachine for Counter {
         Ok(())
     }
 
-    /// Moves the private state into the shared place, and works there from now on.
+    /// Copies the private count into the shared counter, and updates the shared counter from now
+    /// on.
     fn activate(&mut self) {
         self.shared.store(self.count.load(Relaxed), Relaxed);
         self.count = self.shared.clone();

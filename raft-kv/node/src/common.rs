@@ -1,4 +1,4 @@
-//! What the handles of all kinds of state have in common.
+//! The methods that `NodeHandle`, `Replicated` and `DatabaseHandle` have in common.
 
 /// Defines the methods that do not depend on the state, for a type with a method `handle`.
 macro_rules! common_methods {

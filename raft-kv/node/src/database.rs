@@ -1,4 +1,4 @@
-//! State machines on disk. They continue after a restart, and may be larger than the memory.
+//! State machines on disk. They keep their state across restarts, and may be larger than memory.
 //!
 //! Implement [`Database`] for an engine, and start it with [`DatabaseHandle::start`].
 //! `examples/redb.rs` does that for redb. For SQLite, the crate `raft-sqlite` has done it.
@@ -35,19 +35,20 @@ pub use raft_node_database::offline::last_applied;
 pub use raft_node_database::{Batch, Command, Database, Fault, Image, Record, Scan};
 pub use raft_node_disk::file_system_bytes;
 
-/// The most reads of a node that run at a time. Further ones wait.
+/// The maximum number of concurrent database reads on a node. Further reads wait.
 const READS_MAX: usize = 16;
 /// The pause before a read is tried again.
 const PAUSE: Duration = Duration::from_millis(20);
-/// How long members have for their status at first. One that is down takes all of that time.
+/// The first timeout for collecting the members' statuses, and its increase for each retry. A
+/// member that is down uses up the whole timeout.
 const STATUS_TIMEOUT: Duration = Duration::from_millis(500);
 
 type Service = AnyService<DatabaseFiles<WatchedFiles>>;
 
 type Starting = Pin<Box<dyn Future<Output = Result<Handle<Service>, StartError>> + Send>>;
 
-/// Neither generic nor inlined, so that the node is compiled with this crate, and not again with
-/// each program.
+/// Starts a node with a type-erased database. The function is neither generic nor inlined, so that
+/// the node is compiled with this crate, and not again with each application.
 #[inline(never)]
 fn start_any(config: NodeConfig, host: Arc<Host>, validator: Validator) -> Starting {
     let backend = DatabaseBackend::new(host);
@@ -64,7 +65,7 @@ fn start_any(config: NodeConfig, host: Arc<Host>, validator: Validator) -> Start
 /// dropped. Before you start a node on the same directory again, call [`stop`](NodeControl::stop),
 /// and wait for [`ended`](NodeControl::ended).
 ///
-/// Every node accepts every request. Commands go to the leader, and reads are answered from the
+/// Every node accepts every request. Commands go to the leader, and reads are served from the
 /// database of this node. Requests are retried until they succeed or their [timeout](Self::timeout)
 /// expires, after 10 s by default. Retries are safe: a command is applied at most once.
 ///
@@ -79,10 +80,10 @@ pub struct DatabaseHandle<D> {
 /// Why a read of a database has failed.
 #[derive(Debug, thiserror::Error)]
 pub enum ReadError<E> {
-    /// The node has not begun the read.
+    /// The node could not start the read, so the caller's function has not run.
     #[error(transparent)]
     Node(#[from] NodeError),
-    /// The error that the read has returned.
+    /// The caller's read function has returned this error.
     #[error("{0}")]
     Database(E),
 }
@@ -118,7 +119,7 @@ impl<D: Database> DatabaseHandle<D> {
     /// called in a tokio runtime with its time and I/O drivers enabled.
     ///
     /// # Errors
-    /// The node cannot start, see [`StartError`]. It refuses a database that belongs to another
+    /// The node cannot start, see [`StartError`]. It rejects a database that belongs to another
     /// cluster, or that no node has created.
     pub async fn start_without_waiting(
         config: NodeConfig,
@@ -195,7 +196,7 @@ impl<D: Database> DatabaseHandle<D> {
     ///
     /// `read` runs on a thread that may block, concurrently with commands and up to 15 other reads.
     /// The timeout covers only the wait before `read` begins. It must not retain any part of the
-    /// reader. If its error is [`Fault::Damaged`], the node replaces the database.
+    /// reader. If its error is [`Fault::Corrupt`], the node replaces the database.
     ///
     /// # Errors
     /// See [`ReadError`].
@@ -248,7 +249,8 @@ impl<D: Database> DatabaseHandle<D> {
         let check = |freshness| {
             let condition = condition.clone();
             async move {
-                // Under a load of commands, the checks must leave turns to other reads.
+                // Pause before each repeated check, so that the checks leave permits for other
+                // reads under a write load.
                 if freshness == Freshness::Stale {
                     sleep(PAUSE).await;
                 }
@@ -268,8 +270,8 @@ impl<D: Database> DatabaseHandle<D> {
         self.handle.backup_as::<EncodedState>(file).await
     }
 
-    /// The name of the release of each member that runs. A member is left out if it answers
-    /// neither this node nor the leader.
+    /// The release name of each running member. A member is omitted if it responds neither to this
+    /// node nor to the leader.
     ///
     /// # Errors
     /// [`NodeError::NotApplied`] if the leader, or a member in contact with it, does not respond in
@@ -306,12 +308,13 @@ impl<D: Database> DatabaseHandle<D> {
 
         loop {
             let access = access(&self.handle, freshness, deadline).await?;
-            let turn = timeout_at(deadline, self.reads.clone().acquire_owned()).await;
-            let turn =
-                turn.map_err(|_| NodeError::NotApplied("too many reads are running".into()))?;
+            let turn = timeout_at(deadline, self.reads.clone().acquire_owned())
+                .await
+                .map_err(|_| NodeError::NotApplied("too many reads are running".into()))?;
 
             let ran = spawn_blocking(move || {
-                let read = |reader: &D::Reader| unused.take().expect("it has not run")(reader);
+                let read =
+                    |reader: &D::Reader| unused.take().expect("a read runs at most once")(reader);
                 let result = access.read::<D, T>(read);
                 drop(turn);
                 (result, unused)
@@ -327,10 +330,13 @@ impl<D: Database> DatabaseHandle<D> {
     }
 }
 
-/// The error names a node whose answer is missing.
+/// Extracts each node's release from the cluster's statuses. Fails if the status of the leader, or
+/// of a member in contact with it, is missing.
 fn releases(cluster: &ClusterInfo) -> Result<BTreeMap<NodeId, String>, String> {
-    let leader = cluster.leader.and_then(|id| cluster.nodes.get(&id));
-    let leader = leader.ok_or("no leader tells its release")?;
+    let leader = cluster
+        .leader
+        .and_then(|id| cluster.nodes.get(&id))
+        .ok_or("no leader tells its release")?;
 
     let is_short = |silence| silence <= leader.election_timeout;
     for member in &leader.members {
@@ -343,7 +349,8 @@ fn releases(cluster: &ClusterInfo) -> Result<BTreeMap<NodeId, String>, String> {
     Ok(nodes.map(|node| (node.id, node.release.clone())).collect())
 }
 
-/// Waits until the database has what a read has to see.
+/// Waits until the database is as up to date as `freshness` requires, and returns access for one
+/// read.
 async fn access(
     handle: &Handle<Service>,
     freshness: Freshness,

@@ -1,4 +1,4 @@
-//! The causes that the errors of this crate contain.
+//! The error types of other crates that appear as causes in this crate's errors.
 
 pub use raft_core::{
     CompletionError, ConfigError, Fork, MembershipError, RecoverError, StartError as CoreStartError,

@@ -1,4 +1,4 @@
-//! Creates a cluster from the files of an engine, and gets such files out of a backup.
+//! Imports the files of a database into a new cluster, and unpacks such files from a backup.
 
 use std::path::Path;
 
@@ -17,8 +17,8 @@ use crate::{BackupError, DirectoryError, NodeConfig, RestoreError, StateKind, Su
 /// Like [`restore`](crate::restore), for the files of a database: those of a stopped node, or ones
 /// that no node has created.
 ///
-/// It has two steps, so that a mistake in the settings shows before the application prepares its
-/// files.
+/// An import has two steps, so that a mistake in the settings shows before the application prepares
+/// its files.
 #[derive(Debug)]
 pub struct Import<'a> {
     config: &'a NodeConfig,
@@ -40,9 +40,10 @@ impl<'a> Import<'a> {
     }
 
     /// Creates the data directory. The first start of the node opens and scans the database in
-    /// `image`, and ends its sessions. Nodes form a cluster only if their images have the same bytes.
+    /// `image`, and ends its sessions. Nodes form a cluster only if their images are identical.
     ///
-    /// The summary names no cluster and no entry, and its checksum is a part of the hash.
+    /// The returned summary has no cluster id and no log id. Its checksum is the low 32 bits of the
+    /// state hash.
     ///
     /// # Errors
     /// The image cannot be read, or the directory cannot be written.

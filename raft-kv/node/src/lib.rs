@@ -28,7 +28,7 @@
 //! # }
 //! ```
 //!
-//! The [guide] leads from a first program through tests and upgrades to recovery. For your own
+//! The [guide] leads from a first application through tests and upgrades to recovery. For your own
 //! encoding, implement [`StateMachine`], and start it with [`NodeHandle::start`].
 //!
 //! The handle of a node also changes the membership ([`NodeControl`]) and saves backups
@@ -37,8 +37,8 @@
 //!
 //! # Features
 //!
-//! - `memory`, by default: state machines in memory. A program that has only a database compiles
-//!   faster without it.
+//! - `memory`, by default: state machines in memory. An application that has only a database
+//!   compiles faster without it.
 //! - `database`: state machines on disk, in the module `database`.
 //! - `http`: the web UI, health checks and metrics on the port of a node.
 //! - `testing`: a cluster for your application's tests, in the module `testing`.
@@ -62,21 +62,21 @@ mod restore;
 #[cfg(feature = "testing")]
 pub mod testing;
 
-// A state with serde.
+// Exports for a state machine that is encoded with serde.
 pub use raft_node_machine::{
     Machine, OldState, State, StateError, assert_convertible, assert_deterministic,
 };
 #[cfg(feature = "memory")]
 pub use replicated::{Replicated, StateChanges};
 
-// A state machine with its own encoding.
+// Exports for a state machine with its own encoding.
 pub use bytes::Bytes;
 pub use raft_core::{Index, LogId, Term};
 pub use raft_node_machine::{AppliedCommand, ApplyError, StateMachine, StateSnapshot};
 pub use raft_node_protocol::release::Release;
 pub use raft_node_protocol::wire::Encoded;
 
-// The node.
+// Exports for running and controlling a node.
 #[cfg(feature = "memory")]
 pub use node::NodeHandle;
 pub use raft_node_protocol::Opaque;
@@ -84,10 +84,10 @@ pub use raft_node_runtime::{
     COMMAND_BYTES_MAX, Changes, ClusterView, Leadership, NodeConfig, NodeControl,
 };
 
-// The program's own port.
+// Exports for carrying the node's connections over the application's own port.
 pub use raft_node_runtime::{CustomTransport, Remote, Tunnel};
 
-// Its cluster.
+// Exports for the membership and the status of a cluster.
 pub use raft_core::{ClusterId, NodeId};
 pub use raft_node_client::{JoinAs, MemberKind};
 pub use raft_node_protocol::{
@@ -109,11 +109,11 @@ pub type Members = raft_node_client::Members<NodeId>;
 /// The hashes of the members' states after the same log entry.
 pub type Comparison = raft_node_client::Comparison<NodeId>;
 
-// Backups.
+// Exports for backup and restore.
 pub use raft_node_machine::backup_file::{BackupError, JumpTooFar, NewerBackup, Summary};
 pub use restore::{RestoreError, restore, restore_checked};
 
-// Errors. Their causes are in `error`.
+// The error types. The types of their causes are in the module `error`.
 pub use raft_node_disk::DirectoryError;
 pub use raft_node_protocol::RequestError;
 pub use raft_node_replica::bootstrap::InitialMembersError;
@@ -127,7 +127,7 @@ raft_node_protocol::debug_like_display!(RestoreError);
 #[doc = include_str!("../README.md")]
 struct Readme;
 
-/// From a first program through tests and upgrades to recovery.
+/// The guide: from a first application through tests and upgrades to recovery.
 ///
 // These definitions replace the links of GUIDE.md, which lead to files in the repository.
 /// [README.md]: crate

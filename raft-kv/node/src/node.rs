@@ -23,8 +23,8 @@ use crate::common::common_methods;
 /// start a node on the same directory again, call [`stop`](NodeControl::stop), and wait for
 /// [`ended`](NodeControl::ended).
 ///
-/// Every node accepts every request. Commands and requests of operators go to the leader, and reads
-/// are answered from the state of this node. Requests are retried until they succeed or their
+/// Every node accepts every request. Commands and admin requests go to the leader, and reads are
+/// served from the state of this node. Requests are retried until they succeed or their
 /// [timeout](Self::timeout) expires, after 10 s by default. Retries are safe: a command is applied
 /// at most once.
 ///
@@ -67,8 +67,8 @@ impl<M: StateMachine<Output = Encoded>> NodeHandle<M> {
 
 type Starting = Pin<Box<dyn Future<Output = Result<Handle<AnyService>, StartError>> + Send>>;
 
-/// Neither generic nor inlined, so that the node is compiled with this crate, and not again with
-/// each program.
+/// Starts a node with a type-erased state machine. The function is neither generic nor inlined, so
+/// that the node is compiled with this crate, and not again with each application.
 #[inline(never)]
 fn start_any(config: NodeConfig, machine: AnyMachine) -> Starting {
     let application = AnyService::application(machine);

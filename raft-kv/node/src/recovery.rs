@@ -1,7 +1,7 @@
 //! Creates a backup from the data directories of stopped nodes, for disaster recovery after quorum
 //! loss. [`restore`](crate::restore()) creates a new cluster from it.
 //!
-//! This does not work for databases.
+//! Recovery works only for state machines in memory, and not for databases.
 
 pub use raft_core::{MemberId, Membership};
 pub use raft_log::inspect::InspectError;

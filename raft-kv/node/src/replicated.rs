@@ -1,4 +1,4 @@
-//! Runs the [`State`] of a program on a node.
+//! [`Replicated`]: runs an application's [`State`] on a node.
 
 use std::fmt;
 use std::future::poll_fn;
@@ -81,15 +81,15 @@ impl<T: State> Replicated<T> {
             .map_err(|error| NodeError::Unknown(format!("the command was applied, but {error}")))
     }
 
-    /// Reads the state on this node. The read is linearizable: `look` sees all commands that were
-    /// acknowledged on any node before this call. It runs in the node loop, so it should take less
-    /// than a millisecond.
+    /// Reads the state on this node. The read is linearizable: `inspect` sees all commands that
+    /// were acknowledged on any node before this call. It runs in the node loop, so it should take
+    /// less than a millisecond.
     ///
     /// # Errors
     /// See [`NodeError`].
     ///
     /// # Panics
-    /// If `look` panics. The node continues.
+    /// If `inspect` panics. The node continues.
     pub async fn read<R, L>(&self, look: L) -> Result<R, NodeError>
     where
         R: Send + 'static,
@@ -108,7 +108,7 @@ impl<T: State> Replicated<T> {
     /// See [`NodeError`].
     ///
     /// # Panics
-    /// If `look` panics. The node continues.
+    /// If `inspect` panics. The node continues.
     pub async fn read_local<R, L>(&self, look: L) -> Result<R, NodeError>
     where
         R: Send + 'static,
@@ -146,7 +146,7 @@ impl<T: State> Replicated<T> {
     /// See [`NodeError`].
     ///
     /// # Panics
-    /// If `look` panics. The node continues.
+    /// If `inspect` panics. The node continues.
     pub async fn follow<R, L>(&self, look: L) -> Result<(R, StateChanges<T>), NodeError>
     where
         R: Send + 'static,
@@ -201,7 +201,7 @@ impl<T: State> Replicated<T> {
 /// again. If only the state matters, [`Replicated::wait_until`] is simpler.
 #[must_use = "it reports nothing unless it is kept and awaited"]
 pub struct StateChanges<T> {
-    /// None after the end.
+    /// The encoded commands and outputs. None once the stream has ended.
     changes: Option<Changes>,
     state_type: PhantomData<fn(&T)>,
 }
@@ -221,7 +221,8 @@ impl<T: State> Stream for StateChanges<T> {
         while let Some(changes) = &mut self.changes
             && let Some(change) = ready!(Pin::new(changes).poll_next(context))
         {
-            // Raising the version is a command without an output for the program.
+            // Skip the command that upgrades the cluster version. It has no output for the
+            // application.
             let Some(command) = Machine::<T>::decode_command(&change.command) else {
                 continue;
             };

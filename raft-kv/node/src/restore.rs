@@ -6,7 +6,8 @@ use std::path::Path;
 use raft_core::NodeId;
 use raft_log::OsFiles;
 use raft_node_disk::{
-    DirectoryError, INDEX_JUMP, NotRestored, draw_incarnation, log_options, restore_with,
+    DirectoryError, INDEX_JUMP, NotRestored, RestoreParams, draw_incarnation, log_options,
+    restore_with,
 };
 use raft_node_machine::backup_file::{
     Backup, BackupContent, BackupError, EncodedState, JumpTooFar, Summary,
@@ -45,8 +46,8 @@ pub enum RestoreError {
 /// first. Only a [fencing token](crate::Leadership::fencing_token) keeps increasing across
 /// restores, because it uses the clock.
 ///
-/// The directory must not exist, or be empty. It is complete and durable when this returns. After a
-/// crash, the node refuses to start with the incomplete directory.
+/// The directory must not exist, or be empty. It is complete and durable when this returns. If a
+/// crash interrupts the restore, the node rejects the incomplete directory at startup.
 ///
 /// This does not decode the state. For an in-memory state, prefer [`restore_checked`].
 ///
@@ -84,15 +85,15 @@ fn restore_if(
     let backup = Backup::<EncodedState>::read(backup)?;
     check(&backup).map_err(RestoreError::State)?;
 
-    let restored = restore_with(
-        &OsFiles,
-        &config.data_dir,
-        (config.id, draw_incarnation()),
-        log_options(config.segment_bytes),
-        backup,
-        &members,
-        INDEX_JUMP,
-    );
+    let params = RestoreParams {
+        node_id: config.id,
+        incarnation: draw_incarnation(),
+        log_options: log_options(config.segment_bytes),
+        initial_members: &members,
+        predecessors: None,
+        jump: INDEX_JUMP,
+    };
+    let restored = restore_with(&OsFiles, &config.data_dir, backup, params);
 
     match restored {
         Ok(restored) => Ok(restored.backup),
@@ -101,9 +102,9 @@ fn restore_if(
     }
 }
 
-/// The members of the new cluster, if the settings are valid.
+/// Validates the settings, and returns the initial members of the new cluster.
 pub(crate) fn checked_members(config: &NodeConfig) -> Result<NodeAddresses, NodeConfigError> {
-    // The list comes first. The node's own address is taken from it, and may be empty.
+    // Check the member list first. The node's own address is taken from it, and may be empty.
     let members = initial_members_of(config);
     check_initial_members(&members, NodeId(config.id))?;
     config.validate()?;

@@ -1,5 +1,5 @@
-//! The tests of real nodes. They are one program, because linking a program for each file would
-//! take long.
+//! Integration tests with real nodes. They are one binary, because linking a binary for each file
+//! would take long.
 #![allow(
     clippy::unwrap_used,
     clippy::indexing_slicing,

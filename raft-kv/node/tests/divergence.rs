@@ -1,4 +1,4 @@
-//! Members report different outputs and states by themselves, and nothing else.
+//! Replica divergence: members detect different outputs and states, and raise no false alarms.
 
 use std::collections::{HashMap, HashSet};
 use std::time::Duration;
@@ -16,7 +16,7 @@ fn cluster() -> Cluster {
     cluster
 }
 
-/// With `IS_ODD`, both commands have another result.
+/// A list of jobs. With `IS_ODD`, both commands have another result, so the replica diverges.
 #[derive(Default, Serialize, Deserialize)]
 struct Queue<const IS_ODD: bool>(Vec<u8>);
 
@@ -118,12 +118,12 @@ impl State for Groups {
 
     fn apply(&mut self, count: u8) -> Self {
         self.groups
-            .extend((0..count).map(|it| (it, (0..it).collect())));
+            .extend((0..count).map(|group| (group, (0..group).collect())));
         self.clone()
     }
 }
 
-/// The next release has another field, in its state and in its output, and the same version.
+/// The next release of [`Groups`], with the same version but another field in its state and output.
 #[derive(Clone, Default, Serialize, Deserialize)]
 struct CountedGroups {
     groups: HashMap<u8, HashSet<u8>>,
@@ -137,7 +137,7 @@ impl State for CountedGroups {
 
     fn apply(&mut self, count: u8) -> Self {
         self.groups
-            .extend((0..count).map(|it| (it, (0..it).collect())));
+            .extend((0..count).map(|group| (group, (0..group).collect())));
         self.count = count;
         self.clone()
     }

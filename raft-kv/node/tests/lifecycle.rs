@@ -1,4 +1,4 @@
-//! The handle tells the truth in every phase of its node's life, and for every argument.
+//! The results of a node's handle while the node starts, stops or fails, and for extreme arguments.
 
 use std::pin::pin;
 use std::time::Duration;
@@ -47,13 +47,19 @@ async fn a_node_reports_its_stop_while_it_waits_for_open_commands() {
 
     node.stop();
 
-    found(async || node.control().summary().await.filter(|it| it == "stopping")).await;
-    // After the wait, the node would refuse this.
+    found(async || {
+        node.control()
+            .summary()
+            .await
+            .filter(|summary| summary == "stopping")
+    })
+    .await;
+    // The node would reject this read if it had finished waiting for open commands.
     node.read_local(|_| ()).await.unwrap();
     assert_eq!(open.await, Ok(1));
 }
 
-/// Each call must return by itself, because it has no time limit.
+/// Checks that each call on an ended node fails. The calls have no timeout, so none may block.
 async fn assert_has_ended(node: &Count) {
     let node = node.timeout(Duration::MAX);
     let exit = soon(node.ended()).await;

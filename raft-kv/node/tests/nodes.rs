@@ -1,4 +1,4 @@
-//! What all tests use: a simple state, and ways to wait.
+//! Shared test helpers: a replicated counter, and functions that wait with a timeout.
 
 use std::panic::Location;
 use std::time::Duration;
@@ -8,22 +8,22 @@ use raft_node::{Comparison, NodeControl, NodeId, Replicated, State};
 use tokio::time::{sleep, timeout};
 use xtask_fixtures::free_ports;
 
-/// Only a test that hangs takes this long, also on a busy machine.
+/// The timeout for events that must happen. Only a hanging test reaches it, even on a busy machine.
 pub(crate) const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The timeout of a request that must fail. After a stall of two seconds, the caller still has time
 /// to learn the reason.
 pub(crate) const SHORT_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Waits for something that must happen.
+/// Awaits a future, and panics if it takes longer than [`WAIT_TIMEOUT`].
 #[track_caller]
 pub(crate) fn soon<T>(what: impl IntoFuture<Output = T>) -> impl Future<Output = T> {
     let place = Location::caller();
     let limited = timeout(WAIT_TIMEOUT, what);
-    async move { (limited.await).unwrap_or_else(|_| panic!("waited in vain at {place}")) }
+    async move { (limited.await).unwrap_or_else(|_| panic!("timed out waiting at {place}")) }
 }
 
-/// Looks for something until it is there.
+/// Polls `find` until it returns `Some`, and panics after [`WAIT_TIMEOUT`].
 #[track_caller]
 pub(crate) fn found<T>(mut find: impl AsyncFnMut() -> Option<T>) -> impl Future<Output = T> {
     soon(async move {
@@ -36,7 +36,8 @@ pub(crate) fn found<T>(mut find: impl AsyncFnMut() -> Option<T>) -> impl Future<
     })
 }
 
-/// Waits for a comparison of all members. On a busy machine, a member may answer too late for one.
+/// Repeats a divergence check until it covers all members. On a busy machine, a member may respond
+/// too late.
 pub(crate) async fn full_comparison(node: &NodeControl) -> Comparison {
     found(async || {
         let compared = node.compare_states().await.ok();
@@ -45,7 +46,7 @@ pub(crate) async fn full_comparison(node: &NodeControl) -> Comparison {
     .await
 }
 
-/// Waits until a comparison fails for this reason, and not because a member answers too late.
+/// Waits until a divergence check fails for `reason`, and not because a member responds too late.
 pub(crate) async fn comparison_fails(node: &NodeControl, reason: &str) {
     found(async || match node.compare_states().await {
         Ok(compared) => {

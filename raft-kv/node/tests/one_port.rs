@@ -1,4 +1,4 @@
-//! Nodes on the port of their program, with the tunnels of the example `one_port`.
+//! Nodes that share their application's port, through the tunnels of the example `one_port`.
 
 #[path = "../examples/one_port/port.rs"]
 mod port;
@@ -48,7 +48,7 @@ fn runtime() -> Runtime {
     builder.worker_threads(1).enable_all().build().unwrap()
 }
 
-/// Each program has a runtime of its own. Its end closes all connections without a word.
+/// Each application has its own runtime, and dropping it closes all connections abruptly.
 #[test]
 #[ignore = "slow; use cargo xtask test"]
 fn two_clusters_share_three_ports_and_survive_the_end_of_a_program() {
@@ -74,7 +74,7 @@ fn two_clusters_share_three_ports_and_survive_the_end_of_a_program() {
         [(0, 1), (1, 100)].map(|(group, add)| test.block_on(nodes[group].apply(add)).unwrap())
     };
 
-    // At least two of the programs forward their commands to the leader.
+    // At least two of the applications forward their commands to the leader.
     let mut programs = Vec::from([1, 2, 3].map(start).map(ready));
     for (count, (_, nodes)) in (1..).zip(&programs) {
         assert_eq!(add(nodes), [count, 100 * count]);
@@ -103,7 +103,7 @@ async fn a_node_is_added_while_strangers_fill_the_port() {
     let first = program(ports[&1].clone(), vec![first]).await.remove(0);
     assert_eq!(first.apply(1).await.unwrap(), 1);
 
-    // They send nothing. One more than the limit closes the oldest connection.
+    // These clients send nothing. One more than the limit closes the oldest connection.
     let mut strangers = Vec::new();
     for _ in 0..=port::CONNECTIONS_MAX {
         strangers.push(TcpStream::connect(&ports[&1]).await.unwrap());
@@ -129,7 +129,8 @@ async fn a_node_is_added_while_strangers_fill_the_port() {
     assert_eq!(first.apply(1).await.unwrap(), 3);
 }
 
-/// Tunnels to a node, whose program says that they come from `caller`. They lead to `callee`.
+/// Returns tunnels to `node`. The node sees them as coming from `caller`, and the dialing side sees
+/// them as leading to `callee`.
 fn tunnels(node: &CustomTransport, caller: Remote, callee: Remote) -> Tunnels {
     let node = node.clone();
     Tunnels::new(move |_| {
@@ -165,7 +166,7 @@ async fn a_tunnel_has_only_the_rights_that_the_program_vouches_for() {
         assert_eq!(is_confirmed, is_admitted, "{caller:?}");
     }
 
-    // Each poses as node 2, and wants to reach node 1.
+    // Each caller poses as node 2, and wants to reach node 1.
     for (caller, callee, why) in [
         (user("admin"), Remote::Node(1), "has to be for 2.node"),
         (Remote::Node(3), Remote::Node(1), "has to be for 2.node"),
@@ -214,7 +215,7 @@ fn bytes_in(dir: &Path) -> u64 {
 fn idle_nodes_are_cheap() {
     const NODES: usize = 100;
 
-    // It counts the threads of its process, so it runs in a new one.
+    // The test counts the threads of its process, so it runs in a new process.
     if std::env::var_os("RAFT_IS_ALONE").is_none() {
         let mut alone = xtask_process::hermetic_command(std::env::current_exe().unwrap());
         alone.args(["one_port::idle_nodes_are_cheap", "--exact", "--nocapture"]);
@@ -236,7 +237,7 @@ fn idle_nodes_are_cheap() {
             assert_eq!(node.apply(1).await.unwrap(), 1);
         }
 
-        // One for each node, and a few for the process and for checks.
+        // Expect one thread for each node, and a few for the process and for scrubbing.
         found(async || (count("/proc/self/task") <= NODES + 10).then_some(())).await;
         let disk = (0..NODES).map(|group| bytes_in(&dir(group))).max().unwrap();
         assert!(disk <= 2 << 20, "{disk}");

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::nodes::{found, of, soon};
 
-/// With `IS_FIXED`, it refuses overdrafts.
+/// A balance. With `IS_FIXED`, it rejects overdrafts.
 #[derive(Default, Serialize, Deserialize)]
 struct Account<const VERSION: u16, const IS_FIXED: bool>(i64);
 
@@ -38,12 +38,13 @@ async fn overdrawn(size: u64) -> (Cluster, Vec<Old>) {
     nodes[0].apply(100).await.unwrap();
     nodes[0].apply(-130).await.unwrap();
     for node in &nodes {
-        assert_eq!(node.read(|it| it.0).await, Ok(-30));
+        assert_eq!(node.read(|account| account.0).await, Ok(-30));
     }
     (cluster, nodes)
 }
 
-/// Returns the file that the refusal names.
+/// Asserts that a start failed because of changed outputs, and returns the file that the error
+/// names.
 #[track_caller]
 fn assert_refused<T>(started: Result<T, ClusterError>) -> PathBuf {
     match started.map(drop) {
@@ -59,12 +60,12 @@ async fn a_changed_rule_is_refused_until_the_operator_accepts_it() {
     assert_refused(cluster.start(1, Fixed::<1>::start).await);
     assert_refused(cluster.start(1, Fixed::<2>::start).await);
     let old = cluster.start(1, Old::start).await.unwrap();
-    assert_eq!(old.read(|it| it.0).await, Ok(-30));
+    assert_eq!(old.read(|account| account.0).await, Ok(-30));
 
     let file = assert_refused(cluster.start(1, Fixed::<2>::start).await);
     fs::remove_file(file).unwrap();
     let new = cluster.start(1, Fixed::<2>::start).await.unwrap();
-    assert_eq!(new.read(|it| it.0).await, Ok(100));
+    assert_eq!(new.read(|account| account.0).await, Ok(100));
 }
 
 #[tokio::test]
@@ -74,7 +75,7 @@ async fn all_nodes_can_return_after_they_have_upgraded_at_once() {
     assert_refused(cluster.start_all(Fixed::<2>::start).await);
 
     for node in cluster.start_all(Old::start).await.unwrap() {
-        assert_eq!(node.read(|it| it.0).await, Ok(-30));
+        assert_eq!(node.read(|account| account.0).await, Ok(-30));
     }
     cluster.check().await.unwrap();
 }
@@ -177,7 +178,7 @@ async fn the_same_build_raises_the_alarm_and_goes_on() {
     assert!(
         problems
             .iter()
-            .any(|it| it.kind == ProblemKind::DifferentData)
+            .any(|problem| problem.kind == ProblemKind::DifferentData)
     );
     node.apply(()).await.unwrap();
 }

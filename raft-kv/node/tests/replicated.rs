@@ -20,7 +20,7 @@ use xtask_process::hermetic_command;
 
 use crate::nodes::{SHORT_TIMEOUT, WAIT_TIMEOUT, found, of, soon, use_ports};
 
-/// The first version of a program, and the second one, which can also transfer.
+/// The first version of a bank application. Version 2 can also transfer money.
 mod v1 {
     use super::*;
 
@@ -149,7 +149,7 @@ async fn every_node_applies_commands_and_reads_them() {
     }
 }
 
-/// With one round trip for each of a few requests, this would take minutes.
+/// Checks that requests share round trips. Otherwise, this test would take minutes.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow; use cargo xtask test"]
 async fn distant_nodes_with_default_settings_serve_a_crowd() {
@@ -188,7 +188,7 @@ async fn distant_nodes_with_default_settings_serve_a_crowd() {
     assert!(balances.into_iter().eq(1..=TASKS));
 }
 
-/// A program can keep a view of the state, and read it while the cluster does not work.
+/// An application can keep a view of the state, and read it while the cluster does not work.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow; use cargo xtask test"]
 async fn a_program_follows_the_changes_of_its_state() {
@@ -205,7 +205,7 @@ async fn a_program_follows_the_changes_of_its_state() {
         assert_eq!(nodes[0].apply(v1::deposit(1)).await, Ok(balance));
         assert_eq!(changes.next().await.unwrap().1, balance);
     }
-    // More than wait for a program.
+    // More changes than the node buffers for the application.
     for balance in 11..=300 {
         assert_eq!(nodes[0].apply(v1::deposit(1)).await, Ok(balance));
     }
@@ -277,7 +277,7 @@ async fn a_rolling_upgrade_brings_new_commands_after_the_last_node() {
     for id in 1..=3 {
         drop(old.remove(0));
         new.push(cluster.restart(id, Replicated::start).await.unwrap());
-        // Both programs work all the time.
+        // Both applications work all the time.
         for node in &old {
             balance += 1;
             assert_eq!(node.apply(v1::deposit(1)).await, Ok(balance));
@@ -301,14 +301,17 @@ async fn a_rolling_upgrade_brings_new_commands_after_the_last_node() {
     cluster.check().await.unwrap();
     cluster.stop_all().await;
 
-    let refused = cluster.start(1, Replicated::<v1::Bank>::start).await;
-    let refused = refused.unwrap_err().to_string();
+    let refused = cluster
+        .start(1, Replicated::<v1::Bank>::start)
+        .await
+        .unwrap_err()
+        .to_string();
     assert!(refused.contains("start the new program"), "{refused}");
 }
 
 #[tokio::test]
 async fn an_upgrade_keeps_the_accounts() -> Result<(), Box<dyn std::error::Error>> {
-    // The new program reads the old state from a snapshot, or else the old commands.
+    // The new application reads the old state from a snapshot, or else the old commands.
     for mut cluster in [Cluster::new(3), Cluster::new(3).without_snapshots()] {
         let old = cluster.start_all(Replicated::<v1::Bank>::start).await?;
         old[0]
@@ -332,7 +335,7 @@ fn a_state_can_be_converted_at_any_time() {
     assert_convertible::<v1::Bank, v2::Bank>((1..5).map(v1::deposit));
 }
 
-/// Its default is another state than the converted default of version 1.
+/// A version 2 whose default state differs from the converted default of version 1.
 #[derive(Default, Serialize, Deserialize)]
 struct Limited(u64, BTreeMap<String, i64>);
 
@@ -411,7 +414,7 @@ async fn a_panic_ends_the_node_and_a_corrected_program_continues() {
         Err(NodeError::Stopped(exit.clone()))
     );
     for id in 1..=3 {
-        // The last one alone cannot know that the entry is committed.
+        // The last node alone cannot know that the entry is committed.
         let exit = cluster.stop(id).await;
         let panicked = Exit::Fatal(Fatal::ApplyPanicked {
             at: *at,
@@ -430,7 +433,7 @@ async fn a_panic_ends_the_node_and_a_corrected_program_continues() {
     assert_eq!(nodes[0].apply(4).await, Ok(25));
 }
 
-/// Counts in the process instead of the state, so every node gets another number.
+/// A nondeterministic state. It counts in a static variable, so every node gets another number.
 #[derive(Default, Serialize, Deserialize)]
 struct Undetermined(u64);
 
@@ -462,7 +465,7 @@ async fn a_comparison_finds_states_that_differ() {
     assert_eq!(compared.hashes.len(), 3);
 }
 
-/// Waits until a node's view of the cluster is as wanted.
+/// Waits until a node's view of the cluster satisfies `wanted`.
 async fn sees<T: State>(node: &Replicated<T>, wanted: impl FnMut(&raft_node::ClusterView) -> bool) {
     let mut view = node.watch_cluster();
     soon(view.wait_for(wanted)).await.unwrap();
@@ -583,7 +586,7 @@ async fn a_backup_becomes_another_cluster() {
     assert_eq!(restored.apply(v1::deposit(1)).await, Ok(8));
 }
 
-/// Keeps everything that it is given.
+/// A state that stores all its commands.
 #[derive(Default, Serialize, Deserialize)]
 struct Pile(Vec<Bytes>);
 
@@ -629,7 +632,7 @@ async fn a_snapshot_of_the_largest_state_causes_no_election() {
     assert_eq!((after.role, after.term), (before.role, before.term));
 }
 
-/// Without white space and trailing commas, so that only the content counts.
+/// Removes white space and trailing commas from code, so that formatting does not matter.
 fn squeeze(code: &str) -> String {
     let code: String = code.split_whitespace().collect();
     [",}", ",)", ",]"]
@@ -637,7 +640,7 @@ fn squeeze(code: &str) -> String {
         .fold(code, |code, end| code.replace(end, &end[1..]))
 }
 
-/// The program at the beginning of the guide.
+/// Returns the example at the beginning of the guide.
 fn program_of_the_guide() -> &'static str {
     let guide = include_str!("../GUIDE.md");
     let begin = guide.find("#[derive(Default").unwrap();
@@ -685,8 +688,8 @@ const IS_BANK: &str = "RAFT_KV_TEST_BANK";
 
 #[tokio::test]
 async fn the_program_of_the_guide_runs_as_three_processes() {
-    // It has fixed ports, which another run of this test may use at the moment. They belong
-    // to the process that has bound the first one for UDP.
+    // The example has fixed ports, which another run of this test may use at the moment. They
+    // belong to the process that has bound the first one for UDP.
     let reserve = async || std::net::UdpSocket::bind("127.0.0.1:7201").ok();
     let _reservation = found(reserve).await;
 
@@ -701,13 +704,14 @@ async fn the_program_of_the_guide_runs_as_three_processes() {
     assert_eq!(balances, [5, 10, 15]);
 }
 
-/// The test harness itself, which runs only `bank_process`.
+/// A child process of this test binary that runs only `bank_process`.
 struct Process(xtask_process::Process);
 
 impl Process {
     fn start(home: &Path, id: &str) -> Self {
         let test = "replicated::bank_process";
-        // The program takes its first argument. The harness looks for tests with that name, too.
+        // The example reads its id from the first argument, which the harness also uses as a
+        // filter.
         let child = hermetic_command(std::env::current_exe().unwrap())
             .args([id, test, "--exact", "--nocapture"])
             .env(IS_BANK, "")
@@ -717,7 +721,7 @@ impl Process {
         Self(child.unwrap().into())
     }
 
-    /// The balance that the program prints after its deposit.
+    /// Reads the balance that the example prints after its deposit.
     fn balance(&mut self) -> u64 {
         use std::io::BufRead;
 

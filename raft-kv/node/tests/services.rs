@@ -1,4 +1,4 @@
-//! What a service needs: work on the leader, and waiting for the state.
+//! Running work on the leader, waiting for a condition on the state, and following its changes.
 
 #[path = "../examples/job_queue.rs"]
 #[allow(dead_code, reason = "the tests have their own `main`")]
@@ -120,7 +120,10 @@ async fn the_job_queue_continues_on_the_next_leader() {
     let add = async |job: &str, due_ms| {
         let job = job.to_owned();
         queue.apply(Command::Add { job, due_ms }).await.unwrap();
-        queue.wait_until(|it| it.jobs.len() == 1).await.unwrap();
+        queue
+            .wait_until(|queue| queue.jobs.len() == 1)
+            .await
+            .unwrap();
     };
     let client = async {
         add("next year", now_ms() + 365 * 86_400_000).await;

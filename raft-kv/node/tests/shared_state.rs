@@ -47,7 +47,7 @@ async fn the_shared_state_follows_commands_received_snapshots_and_restarts() {
     cluster.check().await.unwrap();
 }
 
-/// Its `empty` clones the `Arc`.
+/// A faulty state machine whose `empty` clones the `Arc`, and so shares the live state.
 #[derive(Clone, Default)]
 struct Careless(Arc<AtomicU64>);
 
@@ -87,7 +87,7 @@ async fn an_empty_that_shares_the_state_loses_nothing_and_is_named() {
 
     let error = cluster.check().await.unwrap_err().to_string();
     assert!(error.contains("`StateMachine::activate`"), "{error}");
-    assert_eq!(node.read(|it| it.0.load(Relaxed)).await, Ok(100));
+    assert_eq!(node.read(|state| state.0.load(Relaxed)).await, Ok(100));
 }
 
 #[test]

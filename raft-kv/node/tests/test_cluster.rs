@@ -1,4 +1,4 @@
-//! The cluster for tests finds faults, and passes no check that it has not made.
+//! `raft_node::testing::Cluster` detects faulty state machines, and fails if it cannot check them.
 
 use raft_node::testing::{Cluster, ClusterError};
 use raft_node::{OldState, Replicated, State, StateError};
@@ -119,7 +119,7 @@ async fn a_check_passes_no_node_whose_state_has_another_form() {
     assert!(matches!(error, ClusterError::Different(_)), "{error}");
 }
 
-/// After its first command, it cannot be encoded.
+/// A state that cannot be encoded after its first command.
 #[derive(Default, Serialize, Deserialize)]
 enum Unwritable {
     #[default]

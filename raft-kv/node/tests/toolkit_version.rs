@@ -1,4 +1,4 @@
-//! An application keeps its own version, and is built with a simulated successor of the toolkit.
+//! Upgrades to a simulated next toolkit version, while the application keeps its own version.
 
 use std::io;
 use std::path::PathBuf;
@@ -57,7 +57,7 @@ pub(crate) async fn check_upgrade<H, F>(
     assert!(why.contains("not verified") && file.exists(), "{why}");
     cluster.stop_all().await;
 
-    // The old release neither starts, nor takes the data for corrupt.
+    // The old release does not start, and does not report the data as corrupt.
     let refused = cluster
         .start(1, old)
         .await

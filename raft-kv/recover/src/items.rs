@@ -13,19 +13,21 @@ use raft_log::Files;
 use raft_log::salvage::FlippedBit;
 use raft_node_recover::{Directories, Log};
 
+/// Finds copies of items in the data files, history files and logs of all directories.
 pub(super) struct Items<'a, F: Files> {
     files: &'a F,
     cluster: Option<ClusterId>,
     data: Vec<SalvagedFile>,
-    /// All other files. Some of them are history files.
+    /// The paths of all files that are not data files of this cluster. Some of them are history
+    /// files.
     others: Vec<PathBuf>,
     log: &'a Log<'a, F>,
 }
 
-/// The result of a search.
+/// The items that a search has found.
 #[derive(Default)]
 pub(super) struct Found {
-    /// In the order of their ids.
+    /// The found items, in the order of their ids.
     pub(super) items: Vec<Item>,
     /// The elements of `items` whose large values cannot be read.
     pub(super) unreadable: Vec<Item>,
@@ -41,13 +43,18 @@ impl<'a, F: Files> Items<'a, F> {
         directories: &Directories<F>,
         log: &'a Log<'a, F>,
     ) -> Self {
-        let own: BTreeSet<_> = directories.members().map(|it| it.incarnation).collect();
+        let own: BTreeSet<_> = directories
+            .members()
+            .map(|member| member.incarnation)
+            .collect();
         let mut data = Vec::new();
         let mut others = Vec::new();
 
         for dir in dirs {
             for name in files.list(dir).unwrap_or_default() {
-                if SalvagedFile::incarnation_in(&name).is_some_and(|it| own.contains(&it)) {
+                if SalvagedFile::incarnation_in(&name)
+                    .is_some_and(|incarnation| own.contains(&incarnation))
+                {
                     data.extend(SalvagedFile::open(files, dir, &name).ok());
                 } else {
                     others.push(dir.join(name));
@@ -64,13 +71,19 @@ impl<'a, F: Files> Items<'a, F> {
         }
     }
 
-    /// Finds the items with these ids, which ascend. `known` are the items of an earlier state.
+    /// Finds the items with the given `ids`, which must be sorted. `known` are the items of an
+    /// earlier state.
     pub(super) fn find<'k>(&self, ids: &[ItemId], known: impl Iterator<Item = &'k Item>) -> Found {
         let mut search = Search::new(ids);
         for file in &self.data {
             search.add(file.items(&|id| search.wants(id)));
         }
-        search.add(known.filter(|it| search.wants(it.id())).cloned().collect());
+        search.add(
+            known
+                .filter(|item| search.wants(item.id()))
+                .cloned()
+                .collect(),
+        );
 
         if let Some(oldest) = search.oldest_wanted() {
             for path in &self.others {
@@ -78,7 +91,7 @@ impl<'a, F: Files> Items<'a, F> {
             }
         }
 
-        // A correction may be wrong, so it is the last resort.
+        // Correcting a flipped bit may give a wrong result, so it is the last resort.
         let mut corrected = Vec::new();
         for file in &self.data {
             for (flipped, items) in file.corrected_items(&|id| search.wants(id)) {
@@ -92,7 +105,7 @@ impl<'a, F: Files> Items<'a, F> {
         Found { corrected, ..found }
     }
 
-    /// Finds items of these revisions with readable values.
+    /// Finds the items that were written at one of `revisions`, and whose values are readable.
     pub(super) fn of_revisions(&self, revisions: &BTreeSet<Revision>) -> Vec<Item> {
         let Some(&oldest) = revisions.first() else {
             return Vec::new();
@@ -100,7 +113,10 @@ impl<'a, F: Files> Items<'a, F> {
         let is_wanted = &|id: ItemId| revisions.contains(&id.revision);
 
         let in_data = self.data.iter().flat_map(|file| file.items(is_wanted));
-        let in_history = (self.others.iter()).flat_map(|it| self.in_history(it, oldest, is_wanted));
+        let in_history = self
+            .others
+            .iter()
+            .flat_map(|path| self.in_history(path, oldest, is_wanted));
         let readable = in_data.filter(|item| item.read_value().is_ok());
         readable.chain(in_history).collect()
     }
@@ -115,7 +131,8 @@ impl<'a, F: Files> Items<'a, F> {
         self.cluster.and_then(read).unwrap_or_default()
     }
 
-    /// Repairs the items whose values some entry has put. Their hashes show which values are right.
+    /// Repairs unreadable values from the puts in the log, and removes the repaired items from
+    /// `unreadable`. An item's hash shows which value is right.
     fn take_values_from_log(&self, unreadable: &mut Vec<Item>) {
         if unreadable.is_empty() {
             return;
@@ -139,7 +156,7 @@ impl<'a, F: Files> Items<'a, F> {
     }
 }
 
-/// The best copy so far for each id.
+/// A search in progress, with the best copy found so far for each wanted item id.
 struct Search<'a> {
     ids: &'a [ItemId],
     slots: Vec<Slot>,
@@ -159,7 +176,11 @@ impl<'a> Search<'a> {
     }
 
     fn wants(&self, id: ItemId) -> bool {
-        let slot = (self.ids.binary_search(&id).ok()).and_then(|at| self.slots.get(at));
+        let slot = self
+            .ids
+            .binary_search(&id)
+            .ok()
+            .and_then(|at| self.slots.get(at));
         matches!(slot, Some(Slot::Empty | Slot::WithoutValue(_)))
     }
 

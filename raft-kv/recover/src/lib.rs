@@ -1,15 +1,16 @@
 //! Creates a backup of the key-value store from the data directories of stopped nodes, however
-//! damaged they are. The directories are not changed.
+//! corrupt they are. The directories are not changed.
 //!
-//! This crate is internal, and has no stable API. Programs use `raft-kv`.
+//! This crate is internal, and has no stable API. Applications use `raft-kv`.
 //!
 //! The backup is the state after one log entry, without the keys that cannot be read. It never has
 //! a value that was deleted or overwritten by then.
 //!
 //! 1. `raft-node-recover` reads the directories, and decides which entries belong to the state.
-//! 2. `snapshot` loads a snapshot from all its copies, with the `items` of all directories.
+//! 2. `snapshot` loads a snapshot from all its copies. `item_finder` searches all directories for
+//!    the items that a checkpoint lists.
 //! 3. `rebuild` begins with the newest snapshot, fills its holes from older ones, and lets the
-//!    `state` apply the entries after it.
+//!    `partial_state` apply the entries after it.
 //! 4. The `report` says which keys are lost.
 
 mod items;
@@ -53,7 +54,7 @@ pub fn recover(dirs: &[PathBuf], out: &Path, force: bool) -> Result<Recovered, R
     })
 }
 
-/// Builds the state, and passes it to `write`.
+/// Rebuilds the store from `dirs` on the file system `files`, and passes its state to `write`.
 fn recover_with<F: Files>(
     files: &F,
     dirs: &[PathBuf],
@@ -67,7 +68,7 @@ fn recover_with<F: Files>(
     let mut state = rebuild.newest_state()?;
     let Rebuilt { head, report } = state.replay.finish(&log, rebuild.unused)?;
 
-    // This removes the keys that cannot be written to a backup.
+    // `finish` also removes the keys that cannot be written to a backup.
     let lost = state.losses.finish(&mut state.store);
     let older = if lost.is_empty() { None } else { rebuild.older };
     let backup = write(&head, state.store.backup())?;

@@ -1,7 +1,8 @@
 //! Builds the newest state that the snapshots and the log allow.
 //!
-//! It begins with the newest snapshot. If that lacks anything, the state before it is built in the
-//! same way, and applies the log up to it. That state replaces the snapshot, or fills its holes.
+//! The rebuild begins with the newest snapshot. If that snapshot has lost anything, the state of
+//! the previous snapshot is built in the same way, and the log is applied up to the newer snapshot.
+//! That state replaces the newer snapshot, or fills its holes.
 
 use raft_core::LogId;
 use raft_log::Files;
@@ -13,13 +14,14 @@ use super::snapshot::{Loaded, Snapshot};
 use super::state::{Lack, State};
 use super::{OlderState, RecoverError, Unused};
 
+/// Builds the newest possible state of the store from all snapshots and logs.
 pub(super) struct Rebuild<'a, F: Files> {
     directories: &'a Directories<F>,
     log: &'a Log<'a, F>,
     items: &'a Items<'a, F>,
     /// The snapshots that were needed, and could not be used.
     pub(super) unused: Vec<Unused>,
-    /// The newest state that lacks nothing, and from which the log leads to no later snapshot.
+    /// The newest complete state from which the log does not reach the next snapshot.
     pub(super) older: Option<OlderState>,
 }
 
@@ -45,7 +47,8 @@ impl<'a, F: Files> Rebuild<'a, F> {
         Ok(state)
     }
 
-    /// The best state at the last of these snapshots, or an earlier one if that cannot be built.
+    /// Builds the most complete state at the last of `snapshots`, or an earlier state if that is
+    /// impossible.
     fn state_at_last(&mut self, snapshots: &[LogId]) -> Result<State, RecoverError> {
         let Some((&last, older)) = snapshots.split_last() else {
             return Ok(State::new(Replay::default()));
@@ -57,7 +60,8 @@ impl<'a, F: Files> Rebuild<'a, F> {
         }
 
         let mut earlier = self.state_at_last(older)?;
-        // On a branch that was replaced, other items have the same ids.
+        // Apply only committed entries, because a replaced branch has other items with the same
+        // ids.
         let ends = self.log.committed_after(earlier.last(), last.index);
         earlier.apply(self.log, ends)?;
 
@@ -86,7 +90,7 @@ impl<'a, F: Files> Rebuild<'a, F> {
         }
     }
 
-    /// None if the state has no keys.
+    /// Describes a complete older state for the report. Returns `None` if the state has no keys.
     fn describe_older(&self, state: &State) -> Option<OlderState> {
         let keys = state.store.key_count() as u64;
         if keys == 0 {
@@ -103,7 +107,8 @@ impl<'a, F: Files> Rebuild<'a, F> {
         })
     }
 
-    /// Loads a snapshot. If nodes have written different files for it, the best one counts.
+    /// Loads the snapshot at `last`. If nodes have written different files for it, returns the most
+    /// complete state.
     fn load(&self, last: LogId, earlier: Option<&State>) -> Result<Loaded, RecoverError> {
         let copies = self.directories.snapshot_copies(last);
 

@@ -16,18 +16,19 @@ use super::RecoverError;
 use super::items::{Found, Items};
 use super::state::State;
 
-/// The state, or why damage prevents it.
+/// The loaded state, or the reason why corruption prevents loading it.
 pub(super) type Loaded = Result<State, &'static str>;
 
+/// A snapshot that was combined from all its copies, and may still have holes.
 pub(super) struct Snapshot {
     last: LogId,
     payload: Payload,
     is_complete: bool,
-    /// None if it is lost.
+    /// The head of the snapshot. `None` if the head is lost.
     head: Option<SnapshotHead>,
-    /// The readable ids of a checkpoint.
+    /// The readable item ids, if the snapshot is a checkpoint.
     ids: Option<Vec<ItemId>>,
-    /// The offset of the sessions. None if the head is lost.
+    /// The offset of the client sessions in the payload. `None` if the head is lost.
     sessions_start: Option<usize>,
 }
 
@@ -54,7 +55,7 @@ impl Snapshot {
         snapshot
     }
 
-    /// Reads the list of ids between two offsets, and resumes after each hole.
+    /// Reads the list of item ids between two offsets, and resumes after each hole.
     fn read_ids(&self, start: usize, end: usize) -> Vec<ItemId> {
         let first = (start, ItemId::default());
         let later = self
@@ -73,8 +74,9 @@ impl Snapshot {
         ids
     }
 
-    /// The intact bytes from the first start at `from` or later on, and from the first start after
-    /// each hole.
+    /// Returns the intact runs of the payload. `starts` are the offsets at which decoding can
+    /// resume. The first run begins at the first start at or after `from`, and each later run at
+    /// the first start after a hole.
     fn runs<T>(
         &self,
         starts: impl Iterator<Item = (usize, T)>,
@@ -87,27 +89,34 @@ impl Snapshot {
         })
     }
 
-    /// Builds the state. An `earlier` one supplies what it can.
+    /// Builds the state from this snapshot. An `earlier` state supplies copies of missing items.
     pub(super) fn load<F: Files>(
         &self,
         items: &Items<'_, F>,
         earlier: Option<&State>,
     ) -> Result<Loaded, RecoverError> {
-        let known = || earlier.into_iter().flat_map(|it| it.exact_items(true));
-        let found = self.ids.as_ref().map(|ids| items.find(ids, known()));
-        let found = found.unwrap_or_default();
+        let known = || {
+            earlier
+                .into_iter()
+                .flat_map(|state| state.exact_items(true))
+        };
+        let found = match &self.ids {
+            Some(ids) => items.find(ids, known()),
+            None => Found::default(),
+        };
 
         let has_all_items = found.items.len() == self.ids.as_ref().map_or(0, Vec::len);
         let mut state = match self.restore(&found) {
             Ok(state) => state,
-            // A newer release has written it, and may find the items that seem to be missing.
+            // A newer release has written the snapshot, and may find the items that seem to be
+            // missing.
             Err(error) if error.kind() == io::ErrorKind::Unsupported => {
                 return Err(self.content(error));
             }
             Err(error) if self.is_complete && has_all_items && found.corrected.is_empty() => {
                 return Err(self.content(error));
             }
-            // The state hash has refuted the correction.
+            // The state hash shows that a bit correction was wrong.
             Err(_) if self.is_complete && has_all_items => {
                 return Ok(Err("a block of its keys is corrupt"));
             }
@@ -123,14 +132,18 @@ impl Snapshot {
             let store = &mut *state.store;
             let losses = &mut state.losses;
             let is_readable = |item: &&Item| item.read_value().is_ok();
-            let current = earlier.filter(|it| it.last() == self.last).into_iter();
-            for item in current.flat_map(|it| it.exact_items(false)) {
+            let current = earlier
+                .filter(|state| state.last() == self.last)
+                .into_iter();
+            for item in current.flat_map(|state| state.exact_items(false)) {
                 losses.offer_current(store, item.clone());
             }
 
             let revisions = losses.named_revisions();
-            let known = known().filter(|item| revisions.contains(&item.id().revision));
-            let known = known.filter(is_readable).cloned();
+            let known = known()
+                .filter(|item| revisions.contains(&item.id().revision))
+                .filter(is_readable)
+                .cloned();
             for item in known.chain(items.of_revisions(&revisions)) {
                 losses.offer(store, item);
             }
@@ -155,7 +168,8 @@ impl Snapshot {
         State::new(Replay::after_snapshot(self.last, self.head.clone()))
     }
 
-    /// Reads what is left of the store. `items` are those that were found of a checkpoint.
+    /// Salvages the readable keys of a snapshot with holes. For a checkpoint, `items` are its items
+    /// that were found.
     fn salvage(&self, items: Vec<Item>) -> Result<Loaded, RecoverError> {
         let mut state = self.empty_state();
         let after_sessions = self.restore_sessions(&mut state.store)?;
@@ -197,7 +211,8 @@ impl Snapshot {
         Ok(Ok(state))
     }
 
-    /// Returns the offset of the store, or none if the sessions are lost.
+    /// Restores the client sessions. Returns the offset of the store's data after them, or `None`
+    /// if the sessions are lost.
     fn restore_sessions(
         &self,
         machine: &mut Sessions<Store>,
@@ -215,7 +230,7 @@ impl Snapshot {
         }
     }
 
-    /// The keys after each hole, from an offset on.
+    /// Returns the runs of intact keys that follow the holes, starting at the offset `from`.
     fn key_runs(&self, from: usize) -> Vec<KeyRun<'_>> {
         let starts = self
             .payload

@@ -1,4 +1,5 @@
-//! A state that may lack keys, and applies entries as far as their effects are certain.
+//! A recovered store that may lack keys, and applies log entries as long as their effects are
+//! certain.
 
 use bytes::Bytes;
 use raft_core::{LogId, Payload};
@@ -7,17 +8,20 @@ use raft_log::Files;
 use raft_node_machine::Sessions;
 use raft_node_recover::{Log, RecoverError, Replay, apply_entry};
 
+/// A store under recovery, with its position in the log and the record of its lost data.
 pub(super) struct State {
     pub(super) store: Sessions<Store>,
     pub(super) replay: Replay,
     pub(super) losses: Losses,
     /// The items of the snapshot whose large values cannot be read.
     pub(super) unreadable: Vec<Item>,
-    /// Without the sessions, a retry would be applied a second time.
+    /// Whether the client sessions were recovered. Without them, a retry would be applied a second
+    /// time.
     pub(super) has_sessions: bool,
 }
 
-/// How much a state lacks. The most important field comes first.
+/// How much data a recovered state lacks, for comparing states. The most important field comes
+/// first.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Lack {
     keys: u64,
@@ -26,7 +30,7 @@ pub(super) struct Lack {
 }
 
 impl State {
-    /// An empty store without losses.
+    /// Creates a state with an empty store and no losses.
     pub(super) fn new(replay: Replay) -> Self {
         Self {
             store: with_sessions(Settings::default()),
@@ -37,7 +41,7 @@ impl State {
         }
     }
 
-    /// The last applied entry.
+    /// Returns the id of the last applied entry.
     pub(super) fn last(&self) -> LogId {
         self.replay.last
     }
@@ -47,26 +51,30 @@ impl State {
         let is_current = |item: &&Item| store.item(item.key()).map(Item::id) == Some(item.id());
         let values = self.unreadable.iter().filter(is_current).count() as u64;
         Lack {
-            keys: self.losses.count(store).map_or(u64::MAX, |it| it + values),
+            keys: self
+                .losses
+                .count(store)
+                .map_or(u64::MAX, |lost| lost + values),
             sessions: !self.has_sessions,
             numbers_of_keys: !self.losses.is_empty(),
         }
     }
 
-    /// The items that are certainly those of the cluster: of the keys, or of the history too.
+    /// Returns the items that certainly match those of the cluster: the current items, and with
+    /// `with_history` also older versions.
     pub(super) fn exact_items(&self, with_history: bool) -> impl Iterator<Item = &Item> {
         let count = if with_history {
             usize::MAX
         } else {
             self.store.key_count()
         };
-        // The items of the keys come first.
+        // The current items come before the items of the history.
         let items = self.store.checkpoint_items().take(count);
         items.filter(|item| self.losses.is_exact(item.key()))
     }
 
-    /// Applies the next entries, until one depends on something that is lost. `ends` has the last
-    /// one of each term.
+    /// Applies the next entries, until one depends on lost data. `term_ends` has the last entry to
+    /// apply of each term.
     pub(super) fn apply(
         &mut self,
         log: &Log<'_, impl Files>,
@@ -92,10 +100,12 @@ impl State {
     }
 }
 
-/// Loads the evicted values that a command reads, and returns their items. None if one is lost.
+/// Loads the evicted values that a command reads, and returns their items. Returns `None` if a
+/// needed value is lost.
 fn load_values(store: &Store, command: &Bytes) -> Option<Vec<Item>> {
     let mut loaded = Vec::new();
-    // Only the first one is certainly read. Its value may decide about the others.
+    // Only the first evicted value is certainly read. It may decide whether the command reads the
+    // others.
     while let evicted = store.evicted_for(command)
         && let Some(first) = evicted.first()
     {

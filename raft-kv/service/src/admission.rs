@@ -1,4 +1,5 @@
-//! Checks the rights and the content of requests, before they reach the node loop.
+//! Admission of client requests: checks their permissions and validates them, before they reach the
+//! node loop.
 
 use std::sync::Arc;
 
@@ -14,7 +15,8 @@ use raft_node_runtime::{Admit, Admitted, Authentication, MAY_LACK_USERS, Observe
 
 use crate::reads::StoreRead;
 
-/// A valid request about a watch. `request` is the id of the request that has begun the watch.
+/// A validated request to start or end a watch, or to report its progress. `request` is the id of
+/// the request that started the watch.
 #[derive(Debug)]
 pub enum WatchRequest {
     Begin(Watch),
@@ -22,7 +24,7 @@ pub enum WatchRequest {
     Progress { request: u64, revision: Revision },
 }
 
-/// The rights of users at the end of a round.
+/// The permissions of all users, as the node loop published them at the end of a round.
 #[derive(Clone, Debug)]
 pub struct KvRules(pub Arc<Rules>);
 
@@ -50,8 +52,8 @@ impl Admit for KvRules {
         }
     }
 
-    /// The node loop checks reads and watches against the state that answers them, and every
-    /// replica checks commands when it applies them.
+    /// Checks a request early, on its connection. Later, the node loop checks reads and watches
+    /// against the state that serves them, and every replica checks commands when it applies them.
     fn authorize(
         &self,
         caller: &Caller,
@@ -79,7 +81,8 @@ impl Admit for KvRules {
             return Err(RequestError::NotNow(why.into()));
         }
 
-        // Before access is closed, operators ask the leader what would have been refused.
+        // Before they enable authentication, operators ask the leader which requests would have
+        // been rejected. So the leader must see these reads.
         if !observed.leads && !rules.is_closed() && !rules.is_idle() && is_follower_read(request) {
             let why = "only the leader serves reads while permissions are defined but not enforced";
             return Err(RequestError::NotNow(why.into()));
@@ -90,7 +93,8 @@ impl Admit for KvRules {
             rules.authorize(&caller.user, &owns, |check| check(Need::KnownUser))?;
         }
 
-        // Commands of a node's own client have no user, and need one while access is closed.
+        // Commands of a node's own client have no user, and need one while authentication is
+        // enabled.
         let user = match request {
             Request::Write(command) => &command.principal,
             _ => &caller.user,
@@ -144,15 +148,16 @@ impl Admit for KvRules {
     }
 }
 
-/// Keeps a user whom only a common name proves from administering, also while access is open.
+/// Denies administrative requests to a user who is identified only by a certificate's common name,
+/// even while authentication is disabled.
 fn check_common_name(
     rules: &Rules,
     caller: &Caller,
     observed: &Observed,
     request: &Request,
 ) -> Result<(), RequestError> {
-    // Kubernetes' API server compacts the history. While access is closed, the ordinary rules
-    // refuse that.
+    // Kubernetes' API server compacts the history, so compaction is exempt. While authentication is
+    // enabled, the ordinary rules reject it.
     let is_compaction = matches!(
         request,
         Request::Write(Command {
@@ -176,12 +181,13 @@ fn check_common_name(
     Ok(())
 }
 
-/// Whether this node knows the rights in force, or that everyone may do everything.
+/// Whether this node knows the current permissions, or knows that authentication is disabled.
 fn knows_rights(rules: &Rules, observed: &Observed) -> bool {
     observed.has_caught_up && (observed.hears_leader || !rules.is_closed())
 }
 
-/// Whether only this node's rules protect the data from a user whose rights were taken away.
+/// Whether a request is served without confirming that this node is up to date. Then only the local
+/// rules keep out a user whose permissions were revoked.
 fn needs_current_rights(request: &Request) -> bool {
     matches!(
         request,
@@ -199,11 +205,11 @@ fn needs_current_rights(request: &Request) -> bool {
     )
 }
 
-/// Whether the rights for this request are checked here. Otherwise, the state that answers it is
-/// checked.
+/// Whether admission checks the permissions for a request. Otherwise, they are checked only against
+/// the state that serves it.
 fn decides(rules: &Rules, observed: &Observed, request: &Request) -> bool {
     match request {
-        // Refuse it early, so that a removed user cannot fill the log.
+        // Reject a forbidden write early, so that a removed user cannot fill the log.
         Request::Write(_) => observed.leads && rules.is_closed(),
         Request::Status | Request::Admin(_) | Request::Backup { .. } => true,
         Request::Confirm { .. }
@@ -219,7 +225,7 @@ fn decides(rules: &Rules, observed: &Observed, request: &Request) -> bool {
     }
 }
 
-/// Whether it is a linearizable read that the client would otherwise send to the leader.
+/// Whether a request is a linearizable read that a follower may serve instead of the leader.
 fn is_follower_read(request: &Request) -> bool {
     let Request::App(
         KvRequest::Read { freshness, .. } | KvRequest::ReadTransaction { freshness, .. },

@@ -12,19 +12,20 @@ pub(crate) const PROGRESS_EVERY_MS: u64 = 5_000;
 /// The settings of the store on one node. They are not replicated, and may differ between nodes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct StoreConfig {
-    /// Limit on the size of all keys and values, in bytes. Above it, this node refuses commands
-    /// that add data while it is the leader. Each key counts 160 bytes in addition to its name and
-    /// value. 0 for no limit. Default 2 GiB.
+    /// The storage quota: the limit on the size of all keys and values, in bytes. Above it, this
+    /// node rejects commands that add data while it is the leader. Each key counts 160 bytes in
+    /// addition to its name and value. 0 for no limit. Default 2 GiB.
     pub state_max: u64,
-    /// The memory for values of 512 bytes and more, in bytes. Beyond it, each snapshot evicts the
-    /// oldest, and they are read from the disk when they are needed. Default 256 MiB.
+    /// The memory budget for values of 512 bytes and more, in bytes. Above it, each snapshot evicts
+    /// the oldest values, which are then read from the disk on demand. Default 256 MiB.
     pub value_memory: u64,
     /// Limit on the disk space for the history of the key-value store, in bytes. Above it, this
     /// node discards the oldest revisions, even if no client has compacted them. With 0, it keeps
     /// only the last 50,000 revisions or 16 MiB, in memory. Default 2 GiB.
     pub history_max: u64,
-    /// How often a watch without changes tells its client up to which revision there were none. At
-    /// most 10 s, because clients leave a node that is silent for longer. Default 5 s.
+    /// The interval between progress notifications, which tell the client of an idle watch up to
+    /// which revision it has had no changes. At most 10 s, because clients leave a node that is
+    /// silent for longer. Default 5 s.
     pub watch_progress_notify_interval: Duration,
 }
 
@@ -32,7 +33,7 @@ pub struct StoreConfig {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum StoreConfigError {
-    /// The limit on the history is too low for a file. Probably, its unit is missing.
+    /// `history_max` is too small for a history file. Probably, its unit is missing.
     #[error("`history_max` is {0} bytes; use at least 4MiB, or 0 to keep no history on disk")]
     HistoryLimit(u64),
     /// The interval of progress messages is out of range.
@@ -69,7 +70,7 @@ impl StoreConfig {
         Ok(())
     }
 
-    /// The most files that the store keeps open. `u64::MAX` if there is no limit.
+    /// The maximum number of files that the store keeps open. `u64::MAX` if there is no limit.
     pub(crate) fn open_files(&self) -> u64 {
         // A data file stays open. At worst, there is one for each 16 MiB of the state.
         match self.state_max {

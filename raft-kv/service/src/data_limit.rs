@@ -1,4 +1,5 @@
-//! Refuses commands that add data if there is no room for it, or if their user has used its share.
+//! Enforces the storage quota: rejects commands that add data if the store is full, or if their
+//! user has used up its share.
 
 use bytes::Bytes;
 use raft_core::RoleName;
@@ -10,15 +11,16 @@ use raft_node_runtime::{ClientWrite, Write, for_applied};
 
 use crate::status::header;
 
-/// There is no room for a command.
+/// The rejection of a command that exceeds the storage quota.
 struct Refused {
     error: RequestError,
-    /// The command that makes the store full, if the refused one would have crossed the limit.
+    /// The command that marks the store as full, if the rejected command would have crossed the
+    /// limit.
     set_full: Option<Bytes>,
 }
 
-/// Takes the commands for which there is no room out of a batch, and refuses them. Only the
-/// leader does that, because other nodes redirect the client to it.
+/// Removes the commands that exceed the storage quota from a batch, and rejects them. Does nothing
+/// on a follower, which redirects clients to the leader.
 pub(crate) fn limit_data(
     batch: &mut Vec<Write<Kv>>,
     store: &Sessions<Store>,
@@ -37,19 +39,19 @@ pub(crate) fn limit_data(
         };
         let responder = match waiter.into_client() {
             Ok(responder) => responder,
-            // Commands of the node itself are never refused.
+            // Commands of the node itself are never rejected.
             Err(process) => {
                 batch.push((command, process));
                 continue;
             }
         };
 
-        // If it is a retry and was applied before, the client gets the first reply.
+        // A retry of an applied command gets the reply that its session has cached.
         let sender = wire::split_command(&command).map(|(sender, _)| sender);
         let known = sender.ok().and_then(|sender| store.known(sender));
         match (known, set_full) {
             (Some(outcome), _) => responder.respond(for_applied(header, outcome)),
-            // The client waits for this command, so that it finds the alarm when it has the error.
+            // Delay the error until `set_full` is applied, so that the client then finds the alarm.
             (None, Some(set_full)) => {
                 let waiter = ClientWrite::Refused(Box::new((responder, error)));
                 batch.push((set_full, waiter));
@@ -60,7 +62,7 @@ pub(crate) fn limit_data(
 }
 
 fn check_capacity(store: &Store, command: &Bytes, state_max: u64) -> Result<(), Refused> {
-    // Admission has decoded it before.
+    // Admission has already decoded the command once.
     let Ok(Command {
         principal,
         operation: Some(operation),

@@ -1,5 +1,5 @@
-//! A queue in which users take turns. The user who has caused the least work is next, so a user who
-//! has much in the queue delays only itself.
+//! Fair queueing between users. The user who has caused the least work is served next, so a user
+//! with many queued items delays only itself.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -10,12 +10,12 @@ pub(super) struct FairQueue<T> {
     lines: BTreeMap<Bytes, Line<T>>,
     /// The users in `lines`, those with the least work first.
     order: BTreeSet<(u64, Bytes)>,
-    /// The work of the user who had the last turn. New users start with it, so that they are not
-    /// preferred for long.
+    /// The accumulated work of the user who was served last. New users start from it, so that they
+    /// are not preferred for long.
     last_turn: u64,
 }
 
-/// What waits for one user.
+/// The queued items of one user, and the work that the user has caused.
 #[derive(Debug)]
 struct Line<T> {
     work: u64,
@@ -35,8 +35,8 @@ impl<T> Default for FairQueue<T> {
 impl<T> FairQueue<T> {
     pub(super) fn push(&mut self, user: &Bytes, thing: T) {
         let line = self.lines.entry(user.clone()).or_insert_with(|| {
-            // Begins at the present turn. Otherwise, a user who was idle could take all turns for a
-            // while.
+            // A new user starts at the current virtual time. Otherwise, a user who was idle could
+            // monopolize the queue for a while.
             self.order.insert((self.last_turn, user.clone()));
             Line {
                 work: self.last_turn,
@@ -46,10 +46,10 @@ impl<T> FairQueue<T> {
         line.waiting.push_back(thing);
     }
 
-    /// The thing whose turn it is.
+    /// The item that [`pop`](Self::pop) would return.
     pub(super) fn next(&mut self) -> Option<&T> {
         // An idle user is forgotten only when it is first in the order. Otherwise, it could reset
-        // its work by letting its line run empty.
+        // its work by letting its queue run empty.
         while let Some((_, user)) = self.order.first()
             && self.lines.get(user)?.waiting.is_empty()
         {
@@ -61,7 +61,8 @@ impl<T> FairQueue<T> {
         self.lines.get(user)?.waiting.front()
     }
 
-    /// Removes the next thing. Report its work with [`add_work`](Self::add_work).
+    /// Removes the next item, and returns it with its user. Report its work with
+    /// [`add_work`](Self::add_work).
     pub(super) fn pop(&mut self) -> Option<(Bytes, T)> {
         self.next()?;
         let (work, user) = self.order.first()?.clone();
@@ -102,7 +103,7 @@ mod tests {
         for _ in 0..3 {
             turn(&mut queue);
         }
-        // Both come later, and app causes as much work for each thing as eve.
+        // web and app arrive later, and app causes as much work for each item as eve.
         for _ in 0..5 {
             queue.push(&web, 1);
             queue.push(&app, 200);
@@ -110,7 +111,7 @@ mod tests {
         for _ in 0..12 {
             turn(&mut queue);
         }
-        // It has caused little work, but that does not count for long.
+        // web has caused little work so far, but that advantage does not last.
         for _ in 0..5 {
             queue.push(&web, 200);
         }

@@ -1,16 +1,17 @@
-//! Serves the key-value store on a node: rights, reads, watches and the limit on the data.
+//! Serves the key-value store on a node: permissions, reads, watches and the storage quota.
 //!
-//! This crate is internal. Programs use `raft-kv`.
+//! This crate is internal. Applications use `raft-kv`.
 //!
-//! A connection checks a request with the [`KvRules`] of the last round. Then the node loop passes
-//! it to the [`KvService`]:
+//! Each connection checks its requests against the [`KvRules`] that the node loop published in its
+//! last round. The node loop then passes them to the [`KvService`]:
 //!
-//! - A write waits for its turn if it is long (`long_writes`), and needs space (`data_limit`).
-//! - A read is answered from the state ([`reads`]). Threads answer those that take long
-//!   (`long_reads`), or need values from the disk (`value_reads`).
+//! - A write must fit into the storage quota (`storage_quota`). If it is slow to apply, it first
+//!   goes through fair queueing (`long_writes`).
+//! - A read is served from the store ([`reads`]). Background threads serve the reads that take long
+//!   (`long_reads`), or need values from the disk (`evicted_reads`).
 //! - A watch joins the [`watchers`], whose messages go to their connections (`watch_streams`).
 //!
-//! Each of these checks the rights again, in the state that answers.
+//! Each of these checks the permissions again, against the state that serves the request.
 
 #![allow(missing_docs)]
 

@@ -1,5 +1,5 @@
-//! Reads that take long. A thread answers them from a copy of the store, and the node loop does
-//! other things meanwhile.
+//! Reads that are too slow for the node loop. A background thread serves them from a copy of the
+//! store.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -16,36 +16,38 @@ use crate::fair_queue::FairQueue;
 use crate::reads::read_store;
 use crate::status::header;
 
-/// For how long the thread begins to answer reads from one copy. A copy keeps everything in memory
-/// that has changed since, and rights that were taken away.
+/// How long the thread keeps starting reads on one copy of the store. An old copy keeps overwritten
+/// data in memory, and still grants permissions that were revoked.
 const COPY_AGE_MAX: Duration = Duration::from_millis(50);
 
+/// The queue of long reads, shared between the node loop and the thread that serves them.
 #[derive(Clone, Debug, Default)]
 pub(super) struct LongReads(Arc<Mutex<Waiting>>);
 
 #[derive(Debug, Default)]
 struct Waiting {
-    /// Each with the number of copies before it. Only a later copy contains all that it must see.
+    /// The queued reads, each with the value of `copies_taken` at its arrival. Only a later copy of
+    /// the store contains all writes that the read must see.
     reads: FairQueue<(u64, PendingRead<KvRules>)>,
     copies: u64,
     is_answering: bool,
 }
 
 impl LongReads {
-    /// Never poisoned, because no code panics while it holds the lock.
+    /// Locks the queue. The lock is never poisoned, because no code panics while it holds it.
     fn waiting(&self) -> MutexGuard<'_, Waiting> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Adds a read that can be answered from the current state.
+    /// Queues a read that is ready to be served from the current state.
     pub(super) fn add(&self, read: PendingRead<KvRules>) {
         let waiting = &mut *self.waiting();
         let user = read.caller.user.clone();
         waiting.reads.push(&user, (waiting.copies, read));
     }
 
-    /// Begins to answer the waiting reads from the current state, unless the thread is still busy.
-    /// Call it after each round of the node loop. The thread asks for one when it has ended.
+    /// Starts a thread that serves the queued reads from a copy of the store, unless one is still
+    /// running. Call it after each round of the node loop. The thread wakes the loop when it ends.
     pub(super) fn begin(
         &self,
         store: &Store,
@@ -71,10 +73,10 @@ impl LongReads {
         scheduler.spawn(move || answering.run(copy, &archive, view));
     }
 
-    /// Refuses all waiting reads, because the node is stopping.
+    /// Rejects all queued reads, because the node is stopping.
     pub(super) fn stop(&self, header: Header) {
         loop {
-            // In a statement of its own, which unlocks the queue before the read is answered.
+            // A separate statement releases the lock before the response is sent.
             let next = self.waiting().reads.pop();
             let Some((_, (_, read))) = next else { return };
             read.responder
@@ -83,7 +85,8 @@ impl LongReads {
     }
 }
 
-/// The work of the thread. When it is dropped, also by a panic, the next copy can be taken.
+/// One run of the thread that serves long reads. Dropping it, even by a panic, lets the node loop
+/// start the next run.
 struct Running {
     reads: LongReads,
     scheduler: Scheduler,
@@ -117,8 +120,8 @@ impl Running {
         }
     }
 
-    /// Takes the read whose turn it is. None if it needs a newer copy. So reads of other users do
-    /// not wait until all old ones are answered.
+    /// Removes the next read from the fair queue. None if that read needs a newer copy of the
+    /// store, so that new reads of other users do not wait until all old reads are served.
     fn next(&self) -> Option<(Bytes, PendingRead<KvRules>)> {
         let waiting = &mut *self.reads.waiting();
         let (copies_before, _) = waiting.reads.next()?;

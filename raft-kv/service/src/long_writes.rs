@@ -1,5 +1,6 @@
-//! Writes that may take long. Every replica applies all writes in the order of the log. So the
-//! leader proposes only some of the long ones at a time, and users take turns.
+//! Fair queueing for writes that are slow to apply. Every replica applies all writes in log order,
+//! so a long write delays all later ones. The leader therefore proposes only a few long writes at a
+//! time, and shares that budget fairly between users.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -12,21 +13,23 @@ use raft_node_runtime::{ClientWrite, WorkPermit};
 
 use crate::fair_queue::FairQueue;
 
-/// When long writes with this much work are in progress, the others wait. Applying them takes about
-/// 10 ms.
+/// The limit on the estimated work of all long writes in progress; further ones wait. Applying this
+/// much work takes about 10 ms.
 const WORK_MAX: usize = 10_000;
 
 type Write = raft_node_runtime::Write<Kv>;
 
+/// The long writes that wait to be proposed, and the budget that limits them.
 #[derive(Debug, Default)]
 pub(crate) struct LongWrites {
     waiting: FairQueue<Write>,
-    /// The work of the long writes in progress.
+    /// The estimated work of the long writes that are proposed and have not completed.
     in_progress: Arc<AtomicUsize>,
 }
 
 impl LongWrites {
-    /// Takes the long writes out of a batch, and adds those whose turn it is.
+    /// Moves the long writes of a batch into the fair queue, and then appends as many queued writes
+    /// to the batch as the budget allows.
     pub(crate) fn take_turns(&mut self, batch: &mut Vec<Write>, store: &Store) {
         for write in batch.extract_if(.., |(command, _)| user_if_long(command).is_some()) {
             let user = user_if_long(&write.0).unwrap_or_default();
@@ -41,7 +44,8 @@ impl LongWrites {
                 continue;
             }
 
-            // Estimated only now, because the state may have changed while the write waited.
+            // Estimate the work only now, because the state may have changed while the write
+            // waited.
             let work = store.work_of(&command);
             self.waiting.add_work(&user, work as u64);
             let permit = WorkPermit::new(self.in_progress.clone(), work);
@@ -49,12 +53,12 @@ impl LongWrites {
         }
     }
 
-    /// Whether it is the turn of a waiting write.
+    /// Whether a write is queued, and the budget allows proposing it.
     pub(crate) fn is_ready(&mut self) -> bool {
         self.in_progress.load(Ordering::Relaxed) < WORK_MAX && self.waiting.next().is_some()
     }
 
-    /// Returns all waiting writes, because the node is stopping.
+    /// Removes and returns all queued writes, when the node is stopping.
     pub(crate) fn end(&mut self) -> Vec<Write> {
         let waiting = std::iter::from_fn(|| self.waiting.pop());
         waiting.map(|(_, write)| write).collect()
@@ -92,7 +96,8 @@ mod tests {
         })
     }
 
-    /// Otherwise, a user could connect again and again, and leave work for hours.
+    /// If queued writes outlived their connection, a user could reconnect again and again, and
+    /// leave work for hours.
     #[test]
     fn a_long_write_whose_client_is_gone_is_dropped() {
         let client = TestConnection::new();
@@ -133,7 +138,7 @@ mod tests {
             let mut batch: Vec<_> = (0..100).map(|_| write("eve", long.clone())).collect();
             let short = Operation::Put(put(vec![]), vec![]);
             batch.extend((0..100).map(|_| write("eve", short.clone())));
-            // Clients without TLS are no users.
+            // Clients without TLS have no user, and bypass the queue.
             batch.extend((0..100).map(|_| write("", long.clone())));
             writes.take_turns(&mut batch, &store);
             let first = batch.len() - 200;

@@ -1,4 +1,4 @@
-//! The metrics of the store. `raft-node-http` has those of every node.
+//! The metrics of the store. The metrics that every node has are in `raft-node-http`.
 //!
 //! After a change of the list, `UPDATE_GOLDENFILES=1 cargo test --lib documented`
 //! writes the second table in `docs/metrics.md`.
@@ -6,7 +6,7 @@
 use raft_kv_files::{HoldsStore, StoreBackend};
 use raft_node_runtime::monitoring::{Gauge, StateSize};
 
-/// The values at one moment. [`gauges`](Self::gauges) describes them.
+/// The values of the store's metrics at one moment. [`gauges`](Self::gauges) describes each.
 #[derive(Debug, Default)]
 pub(crate) struct StoreMetrics {
     data_files: u64,
@@ -123,8 +123,8 @@ mod tests {
     fn all_metrics_are_documented() {
         let mut rows = String::new();
         for Gauge { names, help, .. } in StoreMetrics::default().gauges() {
-            let in_etcd: Vec<String> = names[1..].iter().map(|name| format!("`{name}`")).collect();
-            let in_etcd = in_etcd.join(", ");
+            let etcd_names: Vec<_> = names[1..].iter().map(|name| format!("`{name}`")).collect();
+            let in_etcd = etcd_names.join(", ");
             writeln!(rows, "| `{}` | gauge | {in_etcd} | {help} |", names[0]).unwrap();
         }
 

@@ -1,5 +1,5 @@
-//! Answers reads from the store: queries, transactions that only read, questions about leases, and
-//! the access document. A renewal of a lease is a read too, because it is not logged.
+//! Serves reads from the store: queries, read-only transactions, lease requests, and the access
+//! document. A lease renewal is a read too, because it is not written to the log.
 
 use raft_core::Term;
 use raft_kv_api::access::DeniedAction;
@@ -16,15 +16,15 @@ use crate::KvRules;
 
 /// Limit on the bytes of key-values in one reply, which contains at least one key-value in any
 /// case. The limit on frames to clients
-/// ([`CLIENT_FRAME_BYTES_MAX`](raft_kv_api::wire::CLIENT_FRAME_BYTES_MAX)) leaves room for keys and
-/// headers.
+/// ([`CLIENT_FRAME_BYTES_MAX`](raft_kv_api::wire::CLIENT_FRAME_BYTES_MAX)) leaves space for keys
+/// and headers.
 pub(crate) const REPLY_BYTES_MAX: usize = 1 << 20;
 
 /// Limit on the number of leases in one reply.
 const LEASES_MAX: usize = 50_000;
 
-/// The most keys, changes or leases that the node loop visits for a read, which takes up to about
-/// 0.1 ms. A thread answers the longer reads.
+/// The maximum number of keys, changes or leases that the node loop visits for one read, which
+/// takes up to about 0.1 ms. A background thread serves longer reads.
 const VISITED_MAX: usize = 1000;
 /// Replaces [`VISITED_MAX`] when the current round of the node loop has no time left.
 const VISITED_LATE_MAX: usize = 128;
@@ -39,11 +39,12 @@ pub enum StoreRead {
 }
 
 impl StoreRead {
-    /// Whether the answer takes too long for the node loop. `has_time` tells whether the round has
-    /// time left.
+    /// Whether the read is too slow to serve in the node loop. `has_time` tells whether the current
+    /// round has time left.
     pub(super) fn is_long(&self, store: &Store, has_time: impl FnOnce() -> bool) -> bool {
         let visited = match self {
-            // Sorting several values counts as many visits, so that can wait for evicted ones.
+            // Sorting by value counts as many visits, so it runs on a thread, which can wait for
+            // evicted values.
             Self::Query(query) => store.visited_by(query),
             Self::Transaction(transaction) => {
                 let exceeds = |keys_max| store.may_visit_more(transaction, keys_max);
@@ -58,7 +59,7 @@ impl StoreRead {
     }
 }
 
-/// Answers the read of a user from the current state of the store. Waits for the disk if it needs
+/// Serves a user's read from the current state of the store. Blocks on disk I/O if the read needs
 /// an old revision or an evicted value.
 pub(crate) fn read_store(
     term: Term,
@@ -71,8 +72,8 @@ pub(crate) fn read_store(
         .map(Reply::App)
 }
 
-/// Like [`read_store`], but does not wait for the disk. Returns the items whose values the reply
-/// lacks, too.
+/// Like [`read_store`], but without disk I/O. Also returns the items whose evicted values are
+/// missing from the reply.
 pub(crate) fn read_from_memory(
     read: &PendingRead<KvRules>,
     term: Term,
@@ -117,7 +118,7 @@ fn read_store_with(
     }
 }
 
-/// Checks whether a user may read this, in the same state that answers.
+/// Checks a user's permissions for a read, against the state that serves the read.
 fn authorize(store: &Store, user: &[u8], request: &StoreRead) -> Result<(), RequestError> {
     if store.rules().is_idle() {
         return Ok(());
@@ -130,8 +131,8 @@ fn authorize(store: &Store, user: &[u8], request: &StoreRead) -> Result<(), Requ
     });
 
     allowed.map_err(|denied| match denied.action {
-        // Otherwise, the user would conclude that the owner is dead. It learns no secret: a grant
-        // with this id would be refused too.
+        // Report another user's lease as forbidden, or the caller would conclude that its owner is
+        // dead. That reveals no secret: a grant with this id would be rejected too.
         DeniedAction::UseLease(lease) if store.has_lease(lease) => {
             RequestError::App(KvError::Forbidden(denied))
         }
@@ -152,7 +153,7 @@ fn answer_lease_request(
         LeaseRequest::List { after, limit } => {
             let limit = at_most(*limit, LEASES_MAX);
             let leases = store.leases_for(user, *after);
-            // One more shows whether there are others.
+            // One lease beyond the limit shows whether more follow.
             let mut leases: Vec<_> = leases.take(limit + 1).collect();
             let more = leases.len() > limit;
             leases.truncate(limit);
@@ -245,7 +246,7 @@ mod tests {
         }
     }
 
-    /// The node loop answers all others itself, any number of them in one round.
+    /// The node loop serves all other reads itself, any number of them in one round.
     #[test]
     fn reads_that_visit_many_keys_or_changes_are_long() {
         let mut store = Store::new(Settings::default());
@@ -316,7 +317,7 @@ mod tests {
 
         let leases = LeaseRequest::List { after: 0, limit: 1 };
         assert!(!StoreRead::Lease(leases).is_long(&store, || true));
-        // The round has worked long enough for others.
+        // When the round has no time left, the limit is lower.
         assert!(is_long_in(&page, false) && !is_long_in(&few, false));
         let renewal = StoreRead::Lease(LeaseRequest::KeepAlive { lease: 1 });
         assert!(!renewal.is_long(&store, || false));

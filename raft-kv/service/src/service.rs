@@ -1,4 +1,4 @@
-//! What the node loop calls.
+//! `KvService`: connects the store's reads, writes and watches to the node loop.
 
 use std::borrow::Borrow;
 use std::marker::PhantomData;
@@ -41,7 +41,7 @@ const _: () = assert!(TICK.as_millis() <= CLOCK_STEP_MS as u128);
 /// Serves the clients of the key-value store on one node. `M` is the state machine, which the
 /// simulator wraps.
 pub struct KvService<M = Sessions<Store>> {
-    /// The limit on the data while this node leads; 0 for none.
+    /// The storage quota in bytes, which this node enforces while it is the leader; 0 for none.
     state_max: u64,
     watch_streams: WatchStreams,
     long_reads: LongReads,
@@ -51,8 +51,8 @@ pub struct KvService<M = Sessions<Store>> {
 }
 
 impl KvService {
-    /// Everything that a node needs to run the store. The settings must be
-    /// [valid](StoreConfig::validate). Set [`Application::http2`] if the HTTP server speaks that.
+    /// Returns the service and the backend with which a node runs the store. The settings must be
+    /// [valid](StoreConfig::validate). Set [`Application::http2`] if the HTTP server speaks HTTP/2.
     pub fn application(config: &StoreConfig, http: Option<ServeHttp<Self>>) -> Application<Self> {
         let progress_every_ms = config.watch_progress_notify_interval.as_millis();
         let bounds = Bounds {
@@ -78,7 +78,7 @@ impl KvService {
 }
 
 impl<M: HoldsStore> KvService<M> {
-    /// Creates it with [a limit on the data](StoreConfig::state_max), and limits for watchers.
+    /// Creates the service with a [storage quota](StoreConfig::state_max) and limits for watchers.
     pub fn new(state_max: u64, bounds: Bounds) -> Self {
         Self {
             state_max,
@@ -90,8 +90,9 @@ impl<M: HoldsStore> KvService<M> {
         }
     }
 
-    /// Answers a read from memory, or passes it to a thread. Only the renewal of a long lease is
-    /// returned, because the state must first record the full time.
+    /// Serves a read from memory, or passes it to a background thread. Returns the read if it must
+    /// wait, which happens only to the renewal of a long lease: the state must first record the
+    /// lease's full time.
     pub(crate) fn read(
         &self,
         pending: PendingRead<KvRules>,
@@ -130,7 +131,8 @@ impl<M: HoldsStore> KvService<M> {
                 };
                 self.value_reads.add(read, scheduler);
             }
-            // The missing values may decide which branch is executed, so the thread starts again.
+            // The evicted values may decide which branch is executed, so a thread runs the whole
+            // transaction again.
             Ok(KvReply::Transaction(_)) if !evicted.is_empty() => self.long_reads.add(pending),
             body => pending.responder.send(header, body.map(Reply::App)),
         }
@@ -145,7 +147,7 @@ where
     type Backend = StoreBackend<M>;
     type Files = StoreFiles<WatchedFiles, M>;
     type Rules = KvRules;
-    /// Empty until the first request about a watch.
+    /// The watches of one connection. Empty until its first watch request.
     type Streams = OnceLock<ConnectionWatches>;
 
     fn revision(backend: &Self::Backend) -> u64 {
@@ -163,7 +165,8 @@ where
         let need = match right {
             Right::User if store.rules().is_idle() => return Ok(()),
             Right::User => Need::KnownUser,
-            // Open access only counts what it would refuse, and admission has done that.
+            // While authentication is disabled, denials are only counted, and admission has already
+            // counted this one.
             Right::Backup | Right::Admin if !store.rules().is_closed() => return Ok(()),
             Right::Backup => Need::Backup,
             Right::Admin => Need::Admin,
@@ -173,7 +176,7 @@ where
 
     fn select_writes(&mut self, batch: &mut Vec<Write<Kv>>, context: &Context<'_, Self>) {
         let store: &Sessions<Store> = context.backend().machine.borrow();
-        // This adds long writes of earlier rounds, so it must run before the data limit is checked.
+        // Fair queueing adds long writes of earlier rounds, so it must run before the quota check.
         self.long_writes.take_turns(batch, store);
         if store.limits_data(self.state_max) {
             limit_data(batch, store, &context.view(), self.state_max);
@@ -212,8 +215,8 @@ where
             }
         };
 
-        // A watch "from now" would begin in the past. Before the cluster is formed, the state may
-        // be that of a backup, and the client still that of the old cluster.
+        // On a stale state, a watch "from now" would begin in the past. Before bootstrap, the state
+        // may come from a backup, and the client may still belong to the old cluster.
         if let Some(why) = context.reason_not_to_show() {
             return responder.send(header, Err(not_applied(why)));
         }
@@ -224,7 +227,8 @@ where
         let store = context.backend().store();
         watches.begin(responder, &stream.caller, watch, store, header);
 
-        // Now, and not only in `poll`, because this round may still apply a compaction.
+        // Protect the new watcher's history now, and not only in `poll`, because this round may
+        // still apply a compaction.
         let watched_from = self.watch_streams.needed_from();
         context
             .backend_mut()
@@ -239,7 +243,8 @@ where
         let rules = store.rules();
         self.long_reads.begin(store, archive, view, scheduler);
 
-        // This node may not know yet who was removed. Clients continue their watches elsewhere.
+        // Without a leader, this node may not know which users were removed. So it ends all
+        // watches, and clients resume them on other nodes.
         let may_miss_rights = rules.is_closed() && !view.hears_leader;
         let header = header(&view, store);
         if may_miss_rights || context.is_leaving() {

@@ -7,12 +7,13 @@ use raft_node_protocol::access::may_monitor;
 use raft_node_replica::View;
 use raft_node_runtime::header_at;
 
-/// The header of a response from this state.
+/// Builds the header of a response that is served from `store`.
 pub fn header(view: &View, store: &Store) -> Header {
     header_at(view, store.revision())
 }
 
-/// Adds the store's part to the status. `state_max` is the limit on the data; 0 for none.
+/// Adds the store's counts, size, access mode and alarms to a node's status. `state_max` is the
+/// storage quota in bytes; 0 for none.
 pub fn add_store(node: &mut NodeStatus, store: &Store, state_max: u64, watches: usize) {
     node.set_counts(
         store.key_count() as u64,
@@ -33,14 +34,17 @@ pub fn add_store(node: &mut NodeStatus, store: &Store, state_max: u64, watches: 
     }
 
     node.alarms = store.alarms().collect();
-    let alarm = store.alarms().map(|alarm| alarm.kind).max();
-    let alarm = alarm.map(|kind| ProblemKind::AlarmRaised.with_text(kind.to_string()));
+    let alarm = store
+        .alarms()
+        .map(|alarm| alarm.kind)
+        .max()
+        .map(|kind| ProblemKind::AlarmRaised.with_text(kind.to_string()));
     node.problems.extend(node.state_warning());
     node.problems.extend(alarm);
 }
 
-/// Removes from the status what a user may not see. Until the node has caught up, access may be
-/// closed although its rules are open.
+/// Removes the hashes, key names and sizes that a user may not see from a node's status. Until the
+/// node has caught up, it assumes that authentication is enabled, whatever its own rules say.
 pub(crate) fn hide_secrets(node: &mut NodeStatus, rules: &Rules, user: &[u8], has_caught_up: bool) {
     let is_secret = rules.is_closed() || !has_caught_up;
     if !is_secret || rules.is_admin(user) {

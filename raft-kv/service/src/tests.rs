@@ -1,4 +1,4 @@
-//! What the requests of the store count for the quota of their connection, and their responses.
+//! Tests of how the store's requests and responses count against the quota of their connection.
 
 use std::sync::Weak;
 
@@ -20,7 +20,7 @@ use crate::watch_streams::WatchStreams;
 use crate::watchers::Bounds;
 use crate::{KvRules, KvService, WatchRequest};
 
-/// Otherwise, few reads could wait for one confirmation.
+/// If reads reserved memory for their replies, only a few could share one leadership confirmation.
 #[test]
 fn a_range_read_reserves_nothing_for_its_reply() {
     let read = KvRequest::Read {
@@ -79,7 +79,8 @@ fn a_client_that_does_not_read_gets_errors_instead_of_large_replies() {
     assert_eq!(client.responses.try_recv().unwrap().response.error(), None);
 }
 
-/// Otherwise, a client could send them faster than the node loop processes them.
+/// Without this limit, a client could send progress requests faster than the node loop processes
+/// them.
 #[test]
 fn a_request_for_progress_counts_until_the_loop_has_processed_it() {
     let client = TestConnection::new();
@@ -100,7 +101,7 @@ fn a_request_for_progress_counts_until_the_loop_has_processed_it() {
     assert!(client.is_free());
 }
 
-/// Otherwise, a client that does not read its answers could fill the memory of the node.
+/// Without this limit, a client that does not read its responses could fill the node's memory.
 #[test]
 fn answers_about_watches_count_for_the_quota_until_they_are_sent() {
     let mut client = TestConnection::new();
@@ -138,7 +139,7 @@ fn answers_about_watches_count_for_the_quota_until_they_are_sent() {
     let started = client
         .responses
         .try_recv()
-        .map(|it| it.response.decoded().body);
+        .map(|sent| sent.response.decoded().body);
     assert_eq!(started, Ok(Ok(KvReply::Watch(WatchReply::Started).into())));
     assert!(client.is_free());
     assert_eq!(streams.count(), 1);
@@ -183,7 +184,7 @@ fn a_client_of_protocol_2_gets_only_messages_that_it_knows() {
     assert!(client.responses.is_empty());
 }
 
-/// Both parts of the code contain the numbers of the enum variants as literals.
+/// Both encoders contain the numbers of the enum variants as literals.
 #[test]
 fn encoded_and_decoded_replies_give_the_same_response() {
     let value = Bytes::from(vec![7; 5000]);

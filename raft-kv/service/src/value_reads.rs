@@ -1,5 +1,5 @@
-//! Short reads that need evicted values. The node loop finds the keys, and a few threads add the
-//! values. Users take turns.
+//! Short reads that need evicted values. The node loop finds the keys, and a few threads read the
+//! values from the disk, with fair queueing between users.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
@@ -10,10 +10,11 @@ use raft_node_runtime::{PendingRead, Scheduler};
 use crate::KvRules;
 use crate::fair_queue::FairQueue;
 
-/// The most threads. A disk answers several reads at once in hardly more time than one.
+/// The maximum number of threads that read values. A disk serves several reads at once in hardly
+/// more time than one.
 const THREADS_MAX: usize = 8;
 
-/// A reply that lacks values.
+/// A read whose reply is complete except for its evicted values.
 #[derive(Debug)]
 pub(super) struct ValueRead {
     pub(super) pending: PendingRead<KvRules>,
@@ -23,6 +24,7 @@ pub(super) struct ValueRead {
     pub(super) evicted: Vec<Item>,
 }
 
+/// The queue of reads that wait for evicted values, shared with the threads that serve them.
 #[derive(Clone, Debug, Default)]
 pub(super) struct ValueReads(Arc<Mutex<Waiting>>);
 
@@ -33,11 +35,13 @@ struct Waiting {
 }
 
 impl ValueReads {
-    /// Never poisoned, because no code panics while it holds the lock.
+    /// Locks the queue. The lock is never poisoned, because no code panics while it holds it.
     fn waiting(&self) -> MutexGuard<'_, Waiting> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    /// Queues a read, and starts another thread if the limit allows. Rejects the read as busy if
+    /// there is no capacity for its reply.
     pub(super) fn add(&self, mut read: ValueRead, scheduler: &Scheduler) {
         if !read.pending.responder.reserve(read.reply.content_bytes()) {
             let busy = Err(RequestError::Busy);
@@ -55,7 +59,7 @@ impl ValueReads {
         }
     }
 
-    /// Takes the read whose turn it is. If there is none, the thread ends.
+    /// Removes the next read from the fair queue. After None, the calling thread must end.
     fn next(&self) -> Option<ValueRead> {
         let mut waiting = self.waiting();
         let Some((user, read)) = waiting.reads.pop() else {
@@ -68,6 +72,7 @@ impl ValueReads {
 }
 
 impl ValueRead {
+    /// Reads the evicted values from the disk, and sends the completed reply.
     fn answer(mut self) {
         if self.pending.responder.is_closed() {
             return;
@@ -77,7 +82,7 @@ impl ValueRead {
         let added = self.evicted.iter().try_for_each(|item| {
             let failed = || match item.lost_value() {
                 Some(lost) => RequestError::Invalid(lost.to_string()),
-                // The client tries again. Meanwhile, the node asks the others for the value.
+                // The client retries. Meanwhile, this node fetches the value from other members.
                 None => RequestError::ReadFailed,
             };
             let kv = kvs.find(|kv| kv.key == item.key()).ok_or_else(failed)?;

@@ -19,8 +19,8 @@ const STARTED: Reply = Reply::App(KvReply::Watch(WatchReply::Started));
 /// The last message of a watch.
 pub(super) const ENDED: Reply = Reply::App(KvReply::Watch(WatchReply::Ended));
 
-/// The watches of all connections. They are behind a lock, because connections report sent messages
-/// and their own end without a round of the node loop. It is never held during I/O.
+/// The watches of all connections. They are behind a lock, because a connection reports sent
+/// messages and its own end outside the node loop. The lock is never held during I/O.
 pub(super) struct WatchStreams {
     shared: Arc<Mutex<Streams>>,
     last_connection: u64,
@@ -53,7 +53,7 @@ impl WatchStreams {
         }
     }
 
-    /// Adds a connection. Dropping the result ends its watches.
+    /// Registers a connection. Dropping the result ends its watches.
     pub(super) fn connect(
         &mut self,
         outlet: Outlet<Kv>,
@@ -90,7 +90,8 @@ impl WatchStreams {
         lock(&self.shared).watches.count()
     }
 
-    /// See [`Watchers::needed_from`].
+    /// The oldest revision that watchers still need in memory. See
+    /// [`Watchers::oldest_needed_revision`].
     pub(super) fn needed_from(&self) -> Revision {
         lock(&self.shared).watches.needed_from()
     }
@@ -99,7 +100,7 @@ impl WatchStreams {
     pub(super) fn end_all(&self, header: Header) {
         let mut shared = lock(&self.shared);
         for watch in shared.watches.end_all() {
-            // It is small and sent only once, so it does not count.
+            // This message is small and sent only once, so it does not count against the window.
             let ended = Notification {
                 body: Ok(WatchReply::Ended),
                 bytes: 0,
@@ -108,8 +109,7 @@ impl WatchStreams {
         }
     }
 
-    /// Sends new changes to the watchers. Returns whether there is more than one round has time
-    /// for.
+    /// Sends new changes to the watchers. Returns whether work is left for the next round.
     pub(super) fn notify(
         &self,
         store: &Store,
@@ -145,10 +145,13 @@ impl Streams {
         header: Header,
         Notification { body, bytes }: Notification,
     ) {
-        let client = self.clients.get(&connection);
-        let client = client.expect("the watches of a connection end with it");
+        let client = self
+            .clients
+            .get(&connection)
+            .expect("the watches of a connection end with it");
 
-        // A client of 0.1.0 needs a message for each watch. The last of them counts for all.
+        // A client of 0.1.0 needs one progress message for each watch. The last message carries the
+        // in-flight bytes of all.
         if let Ok(WatchReply::SharedProgress { revision, watches }) = &body
             && client.protocol < ProtocolVersion::V3
         {
@@ -201,11 +204,11 @@ impl ConnectionWatches {
         header: Header,
     ) {
         let id = (self.connection, responder.request_id);
-        // Such a watch ends with an error in a moment.
+        // A watch from a compacted revision soon ends with an error, so it gets no `Started`.
         let is_compacted = (1..store.history().compacted()).contains(&watch.from);
 
-        // In a statement of its own. With the answer, the channel may be dropped, and the messages
-        // in it lock again.
+        // A separate statement releases the lock before responding. A response may drop the
+        // channel, whose messages take the lock when they are dropped.
         let begun = lock(&self.shared).watches.begin(id, caller, watch, store);
         match begun {
             Err(error) => responder.send(header, Err(error)),
@@ -214,7 +217,7 @@ impl ConnectionWatches {
         }
     }
 
-    /// See [`Watchers::request_progress`].
+    /// Asks for a progress notification on a watch. See [`Watchers::request_progress`].
     pub(super) fn request_progress(&self, request_id: u64, revision: Revision) {
         let id = (self.connection, request_id);
         lock(&self.shared).watches.request_progress(id, revision);
@@ -226,7 +229,7 @@ impl ConnectionWatches {
             .watches
             .end((self.connection, request_id));
 
-        // The response is the last message of the watch, so it has the id of that.
+        // The response is the last message of the watch, so it carries the watch's request id.
         responder.request_id = request_id;
         responder.uncounted().send(header, Ok(ENDED));
     }
@@ -238,8 +241,8 @@ impl Drop for ConnectionWatches {
         let client = shared.clients.remove(&self.connection);
         shared.watches.end_connection(self.connection);
         drop(shared);
-        // Drop it after the lock is released. The messages in the channel lock again when they are
-        // dropped.
+        // Drop the client after the lock is released. The messages in its channel take the lock
+        // when they are dropped.
         drop(client);
     }
 }

@@ -1,16 +1,17 @@
-//! Finds the changes for each watcher of a node. This is synchronous code between the store's
-//! history and the connections.
+//! Delivers the store's changes to the watchers of a node. This is synchronous code between the
+//! store's history and the connections.
 //!
 //! A watcher is *synced* if it has received everything up to the newest revision. It then receives
 //! changes as they are applied. A watcher is *unsynced* if it starts at an older revision, or if
 //! its client reads too slowly. It reads the history in chunks, at the speed of the client, until
-//! it is synced. `old` has those that must read from files: old changes, or evicted values.
+//! it is synced. `background_reads` serves those that need files: for old changes, or evicted
+//! values.
 //!
 //! A compaction does not end a watch that keeps up, because the node keeps the changes that its
-//! watchers [still need](Watchers::needed_from) in memory for a moment. A watcher that is slower, or
-//! that reads from files, ends with an error when its next revision is compacted.
+//! watchers [still need](Watchers::oldest_needed_revision) in memory for a moment. A watcher that
+//! is slower, or that reads from files, ends with an error when its next revision is compacted.
 //!
-//! `progress` tells idle watchers how far they have come.
+//! `progress` sends progress notifications to idle watchers.
 //!
 //! When the access document changes, the watches that are no longer allowed end, before anything
 //! that happened later is sent.
@@ -39,30 +40,32 @@ use crate::config::PROGRESS_EVERY_MS;
 use connections::Connections;
 pub use connections::WatchId;
 use index::Index;
-use messages::{MESSAGE_BYTES_MAX, messages};
+use messages::{MESSAGE_BYTES_MAX, split_into_messages};
 pub use old::OldRead;
 use old::OldWatchers;
 use progress::Progress;
 
-/// The most watchers of a node.
+/// The maximum number of watchers on a node.
 const WATCHERS_MAX: usize = 50_000;
-/// The most watchers of ranges. Each change is compared with all of them.
+/// The maximum number of range watchers, because each change is compared with all of them.
 const RANGE_WATCHERS_MAX: usize = 2000;
-/// Longer prefixes count as ranges. Each change is looked up once for each length.
+/// The longest prefix that is indexed as a prefix; longer ones count as ranges. Each changed key is
+/// looked up once for each prefix length.
 const PREFIX_BYTES_MAX: usize = 128;
-/// The most bytes in flight to a connection, though one revision is always allowed.
+/// The flow control window: the limit on the bytes in flight to one connection, though one revision
+/// is always allowed.
 const WINDOW_BYTES: u64 = 1 << 20;
-/// The most bytes in flight to all connections. When it is reached, each connection receives one
-/// revision at a time.
+/// The limit on the bytes in flight to all connections together. When it is reached, each
+/// connection receives one revision at a time.
 const IN_FLIGHT_BYTES_MAX: u64 = 256 << 20;
 /// About how much memory a message takes in addition to its content.
 const MESSAGE_OVERHEAD_BYTES: u64 = 512;
-/// The most bytes of the history that an unsynced watcher receives at once.
+/// The maximum size of the changes that an unsynced watcher receives at once.
 const CHUNK_BYTES: u64 = 128 << 10;
-/// The most work in one round for each of: synced watchers, unsynced watchers, and progress. The
-/// unit is the time to scan one change of the history. So all of them together take about 5 ms.
+/// The work budget of one round, for each of: synced watchers, unsynced watchers, and progress. The
+/// unit is the time to scan one change of the history, so all three together take about 5 ms.
 const WORK_MAX: usize = 10_000;
-/// About how much work a message to a watcher is.
+/// The estimated cost of one message to a watcher, in the unit of [`WORK_MAX`].
 const MESSAGE_WORK: usize = 20;
 /// How often the watchers release the changes that they have passed, in milliseconds. After a
 /// compaction, an unsynced watcher has one to two of these intervals to read the compacted changes.
@@ -72,17 +75,18 @@ const RELEASE_EVERY_MS: u64 = 1000;
 /// them.
 #[derive(Clone, Copy, Debug)]
 pub struct Bounds {
-    /// The most bytes in flight to a connection, though one revision is always allowed.
+    /// The flow control window: the limit on the bytes in flight to one connection, though one
+    /// revision is always allowed.
     pub window_bytes: u64,
-    /// The most bytes in flight to all connections.
+    /// The limit on the bytes in flight to all connections together.
     pub in_flight_bytes_max: u64,
-    /// The most bytes of the history that an unsynced watcher receives at once.
+    /// The maximum size of the changes that an unsynced watcher receives at once.
     pub chunk_bytes: u64,
-    /// The most bytes of events in a message, though one event is always allowed.
+    /// The maximum size of the events in a message, though one event is always allowed.
     pub message_bytes_max: u64,
-    /// The most work in one round for each of: synced watchers, unsynced watchers, and progress.
+    /// The work budget of one round, for each of: synced watchers, unsynced watchers, and progress.
     pub work_max: usize,
-    /// How often an idle watcher receives its progress, in milliseconds.
+    /// The interval between progress notifications to an idle watcher, in milliseconds.
     pub progress_every_ms: u64,
 }
 
@@ -104,47 +108,48 @@ impl Default for Bounds {
 pub struct Notification {
     /// A reply, or the error that has ended the watch.
     pub body: Result<WatchReply, RequestError>,
-    /// The message is in flight until [`Watchers::taken`] is called with this number.
+    /// The size that the message counts for flow control, until it is passed to
+    /// [`Watchers::on_message_sent`].
     pub bytes: u64,
 }
 
-/// Messages with their watches.
+/// The messages of one round, each with the watch that receives it.
 pub type Notifications<C> = Vec<(WatchId<C>, Notification)>;
 
-/// Changes with the watchers that receive them.
+/// The changes that each synced watcher is about to receive in this round.
 type Shares<C> = BTreeMap<WatchId<C>, Vec<Change>>;
 
 #[derive(Debug)]
 struct Watcher {
     caller: Caller,
-    /// The request. The rights for its keys are checked again when the access document changes.
+    /// The watch request. The permissions for its keys are checked again when the access document
+    /// changes.
     watch: Watch,
     /// The watched keys, in the form that the index finds fastest.
     keys: KeyRange,
     /// The first revision that the watcher has not received. It may be in the future.
     next: Revision,
-    /// How many changes of that revision it has passed. Only reads from files stop within one.
+    /// How many changes of `next_revision` the watcher has already passed. Only background reads
+    /// stop within a revision.
     next_nth: usize,
-    /// Its last place in the queue for files.
+    /// The watcher's latest position in the queue for background reads.
     turn: u64,
     synced: bool,
-    /// Whether its first revision was already compacted when it began.
+    /// Whether the watch's first revision was already compacted when the watch started.
     began_compacted: bool,
     /// Whether the watcher has received changes since the last progress message.
     busy: bool,
-    /// The client wants to know when the watcher has received everything up to this revision. 0 if
-    /// it has not asked.
+    /// The revision at which the client wants a progress notification. 0 if it has not asked.
     wanted_progress: Revision,
 }
 
 impl Watcher {
-    /// Whether the watcher has received everything up to this revision, which the synced watchers
-    /// have reached.
+    /// Whether the watcher is synced at `synced_revision`, and does not start at a future revision.
     fn has_reached(&self, seen: Revision) -> bool {
         self.synced && self.next <= seen + 1
     }
 
-    /// Whether its next changes are in memory, and were not compacted before it began.
+    /// Whether the watcher's next changes are in memory, and were not compacted before it started.
     fn may_read_memory(&self, history: &History) -> bool {
         !self.began_compacted && self.next >= history.first()
     }
@@ -154,22 +159,22 @@ impl Watcher {
 #[derive(Debug)]
 pub struct Watchers<C> {
     watchers: BTreeMap<WatchId<C>, Watcher>,
-    /// How many each user has.
+    /// The number of watchers of each user.
     owners: Counts,
-    /// How many watchers of ranges each user has.
+    /// The number of range watchers of each user.
     range_owners: Counts,
-    /// The synced watchers.
+    /// The synced watchers, indexed by their keys.
     index: Index<WatchId<C>>,
-    /// The connections of the unsynced watchers.
+    /// Flow control for all connections, and the fair queue of the unsynced watchers.
     connections: Connections<C>,
     old: OldWatchers<C>,
     /// Synced watchers have received everything up to this revision.
     seen: Revision,
-    /// See [`Watchers::needed_from`].
+    /// The oldest revision that must stay in memory for the watchers, even if it is compacted.
     needed_from: Revision,
-    /// When to raise `needed_from` again, in milliseconds.
+    /// When to advance `oldest_needed_revision` again, in milliseconds.
     release_at_ms: u64,
-    /// The compacted revision when `needed_from` was last raised.
+    /// The compacted revision when `oldest_needed_revision` last advanced.
     compacted_at_release: Revision,
     progress: Progress<C>,
     /// The version of the access document that all watches are checked against.
@@ -184,7 +189,7 @@ impl<C> Default for Watchers<C> {
 }
 
 impl<C> Watchers<C> {
-    /// Creates it without watchers.
+    /// Creates an empty set of watchers with these limits.
     pub fn new(bounds: Bounds) -> Self {
         Self {
             bounds,
@@ -334,13 +339,13 @@ impl<C: Ord + Copy> Watchers<C> {
         ids
     }
 
-    /// Reports that a message of this size is no longer in flight. Returns whether to call
-    /// [`poll`](Self::poll) soon, because there are changes that had to wait.
+    /// Records that a message of `bytes` is no longer in flight. Returns whether to call
+    /// [`poll`](Self::poll) soon, because changes were waiting for that capacity.
     pub fn taken(&mut self, connection: C, bytes: u64) -> bool {
         self.connections.taken(connection, bytes)
     }
 
-    /// Returns the messages to send now, and whether to call it again at once. `now_ms` must not
+    /// Returns the messages to send now, and whether to poll again at once. `now_ms` must not
     /// decrease.
     pub fn poll(
         &mut self,
@@ -355,8 +360,8 @@ impl<C: Ord + Copy> Watchers<C> {
             return (notifications, false);
         }
 
-        // This comes first, so that a watcher receives no change that follows the loss of its
-        // rights.
+        // Check permissions first, so that a watcher receives no change that follows their
+        // revocation.
         self.end_forbidden(store, &mut notifications);
         self.notify_synced(store, &mut notifications);
         self.notify_old(now_ms, &mut notifications);
@@ -377,18 +382,19 @@ impl<C: Ord + Copy> Watchers<C> {
         (notifications, more)
     }
 
-    /// Raises `needed_from` to the next revision of the slowest watcher that keeps up.
+    /// Advances `oldest_needed_revision` to the next revision of the slowest watcher that keeps up.
     fn release_history(&mut self, history: &History) {
         // A watcher that has not passed a compaction for a whole interval is stuck, or too slow.
         let compacted = std::mem::replace(&mut self.compacted_at_release, history.compacted());
-        let keeps_up = |it: &&Watcher| it.may_read_memory(history) && it.next >= compacted;
+        let keeps_up =
+            |watcher: &&Watcher| watcher.may_read_memory(history) && watcher.next >= compacted;
 
         let unsynced = self.watchers.values().filter(|watcher| !watcher.synced);
         let needed = unsynced.filter(keeps_up).map(|watcher| watcher.next);
         self.needed_from = needed.fold(self.seen + 1, Revision::min);
     }
 
-    /// Adds a message.
+    /// Appends a message to `notifications`, and counts it as in flight to its connection.
     fn push(
         &mut self,
         id: WatchId<C>,
@@ -423,7 +429,7 @@ impl<C: Ord + Copy> Watchers<C> {
 
     /// Creates messages with new changes for the synced watchers.
     fn notify_synced(&mut self, store: &Store, notifications: &mut Notifications<C>) {
-        // No watcher is synced. The others read these changes from the history.
+        // No watcher is synced. Unsynced watchers read these changes from the history.
         if self.index.is_empty() {
             self.seen = store.revision();
             return;
@@ -451,13 +457,13 @@ impl<C: Ord + Copy> Watchers<C> {
             let events = change.events.iter();
             let work: usize = events.map(|event| self.index.work(event)).sum();
             let is_complete = !incomplete.contains(&change.revision);
-            match left.checked_sub(work).filter(|_| is_complete) {
-                Some(rest) => {
-                    left = rest;
-                    self.share(&change, &mut shares);
-                }
-                // They read it from the history, where users take turns and values are loaded.
-                None => self.unsync_close(&change, &mut shares),
+            if is_complete && work <= left {
+                left -= work;
+                self.share(&change, &mut shares);
+            } else {
+                // The change is too expensive for this round, or has evicted values. Its watchers
+                // read it from the history, with fair queueing.
+                self.unsync_close(&change, &mut shares);
             }
         }
 
@@ -481,7 +487,7 @@ impl<C: Ord + Copy> Watchers<C> {
         }
     }
 
-    /// Copies a change for the synced watchers of its keys.
+    /// Appends each event of a change to the batches of the synced watchers of its key.
     fn share(&self, change: &Change, shares: &mut Shares<C>) {
         let revision = change.revision;
         for event in &change.events {
@@ -499,8 +505,8 @@ impl<C: Ord + Copy> Watchers<C> {
         }
     }
 
-    /// Makes the watchers unsynced that a change may concern. They continue with it, or with their
-    /// shares.
+    /// Marks every watcher that may match `change` as unsynced. Each resumes from the history, at
+    /// its first undelivered revision.
     fn unsync_close(&mut self, change: &Change, shares: &mut Shares<C>) {
         for event in &change.events {
             for id in self.index.close(event) {
@@ -511,7 +517,8 @@ impl<C: Ord + Copy> Watchers<C> {
         }
     }
 
-    /// Lets a watcher continue from the history, at this revision or a later one.
+    /// Marks a watcher as unsynced. It resumes from the history at `from`, or at its next revision
+    /// if that is later.
     fn unsync(&mut self, id: WatchId<C>, from: Revision) {
         if let Some(watcher) = self.watchers.get_mut(&id) {
             watcher.next = watcher.next.max(from);
@@ -534,8 +541,8 @@ impl<C: Ord + Copy> Watchers<C> {
         }
     }
 
-    /// Creates messages with the next changes for an unsynced watcher. Scans about `scanned_max` of
-    /// them at most, and returns how many.
+    /// Creates messages with the next changes for an unsynced watcher. Scans at most about
+    /// `scanned_max` changes, and returns how many it has scanned.
     fn catch_up(
         &mut self,
         id: WatchId<C>,
@@ -556,8 +563,8 @@ impl<C: Ord + Copy> Watchers<C> {
         let keys = Some(&watcher.keys);
         let history = store.history();
         let want_previous = watcher.watch.want_previous;
-        // Another thread reads a large revision in parts. Otherwise, each watcher would hold up the
-        // node for it, and need memory for all of it.
+        // A background thread reads a large revision in chunks. Otherwise, each watcher would block
+        // the node loop for the whole revision, and need memory for all of it.
         let is_large = history.count_at(first) > WORK_MAX;
         let found = (watcher.next_nth == 0 && !is_large && watcher.may_read_memory(history))
             .then(|| history.changes(first, keys, want_previous, chunk_bytes, scanned_max))
@@ -569,7 +576,7 @@ impl<C: Ord + Copy> Watchers<C> {
             next,
             incomplete,
             ..
-        }) = found.filter(|it| !it.incomplete.contains(&first))
+        }) = found.filter(|found| !found.incomplete.contains(&first))
         else {
             // The changes are too many, or they or their values are no longer in memory.
             self.connections.remove(id);
@@ -588,8 +595,8 @@ impl<C: Ord + Copy> Watchers<C> {
         scanned
     }
 
-    /// The most bytes of the history that an unsynced watcher receives now. When clients that do
-    /// not read fill the memory, the others receive smaller chunks.
+    /// The size limit on the next chunk for an unsynced watcher. When clients that do not read fill
+    /// the memory, the others receive smaller chunks.
     fn chunk_bytes(&self) -> u64 {
         let most = self.bounds.chunk_bytes;
         self.connections.window().clamp(most / 8, most)
@@ -609,7 +616,7 @@ impl<C: Ord + Copy> Watchers<C> {
         };
         watcher.busy |= !changes.is_empty();
         let want_previous = watcher.watch.want_previous;
-        for (reply, bytes) in messages(
+        for (reply, bytes) in split_into_messages(
             changes,
             want_previous,
             self.bounds.message_bytes_max,
@@ -623,7 +630,7 @@ impl<C: Ord + Copy> Watchers<C> {
         for (&id, watcher) in &mut self.watchers {
             if watcher.synced {
                 watcher.synced = false;
-                // A synced watcher has received everything up to `seen`.
+                // A synced watcher has received everything up to `synced_revision`.
                 watcher.next = watcher.next.max(self.seen + 1);
                 self.connections.add(id, &watcher.caller.user);
             }
@@ -634,9 +641,9 @@ impl<C: Ord + Copy> Watchers<C> {
     }
 }
 
-/// Returns the same keys, if possible as a prefix. The index finds the watchers of a prefix faster
-/// than those of a range. The clients of etcd request prefixes as ranges, and all keys as those
-/// from the first possible one.
+/// Normalizes watched keys for the index, which finds the watchers of a prefix faster than those of
+/// a range. etcd's clients request a prefix as a range, and all keys as the range from the first
+/// possible key.
 fn keys_for_index(keys: &KeyRange) -> KeyRange {
     match (keys, range_ends(keys)) {
         (KeyRange::Range(from, None), _) if **from == [0] => KeyRange::Prefix(Bytes::new()),
@@ -661,7 +668,7 @@ fn authorize(caller: &Caller, watch: &Watch, store: &Store) -> Result<(), Reques
     Ok(())
 }
 
-/// Cuts changes off after a revision, and adjusts the revision to continue from.
+/// Drops the changes after revision `last`, and adjusts the revision to continue from.
 fn up_to(mut changes: Vec<Change>, next: Revision, last: Revision) -> (Vec<Change>, Revision) {
     changes.retain(|change| change.revision <= last);
     (changes, next.min(last + 1))

@@ -1,6 +1,6 @@
-//! History files: the keeper, its worker and the readers, on simulated disks and without Raft. All
-//! answers are compared with plain maps. The tests cover crashes, damage, full and slow disks, and
-//! what reads and writes cost.
+//! Tests of history files: the keeper, its worker and the readers, on simulated disks and without
+//! Raft. All replies are compared with plain maps. The tests cover crashes, corruption, full and
+//! slow disks, and what reads and writes cost.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,4 @@
-//! Nodes fetch the history that they lack, and repair their damaged history files.
+//! Nodes fetch the history that they lack, and repair their corrupt history files.
 
 use raft_kv_api::{Compact, Operation, ProblemKind, Put, RequestError, Step, Transaction};
 use raft_kv_files::history::HistoryConfig;

@@ -93,7 +93,7 @@ pub(crate) struct Node {
     requester: Requester,
     pub(crate) worker: HistoryWorker<SimDisk>,
     pub(crate) tasks: VecDeque<HistoryTask>,
-    /// Whether the tasks wait.
+    /// Whether the disk hangs, so that no task runs.
     pub(crate) hangs: bool,
 }
 
@@ -145,7 +145,7 @@ impl Node {
         })
     }
 
-    /// Reads all files, and returns the number of those that are damaged.
+    /// Scrubs all files, and returns the number of corrupt ones.
     pub(crate) fn check(&self) -> usize {
         self.keeper
             .archive()
@@ -254,7 +254,7 @@ impl Cluster {
         cluster
     }
 
-    /// With `count` puts on five keys.
+    /// Creates a cluster that has applied `count` puts on five keys.
     pub(crate) fn with_puts(nodes: usize, config: HistoryConfig, count: u64) -> Self {
         let mut cluster = Self::new(nodes, config);
         cluster.put_many(count);

@@ -500,7 +500,7 @@ fn a_poll_creates_a_limited_number_of_messages() {
     }
     assert!(revisions(&world.poll(), 11).is_empty());
 
-    // So do the answers to requests for progress.
+    // The responses to progress requests are limited too.
     let revision = world.store.revision();
     for request_id in 0..5000 {
         let id = (request_id % 10, request_id);
@@ -552,7 +552,8 @@ fn a_client_gets_the_progress_that_it_asks_for() {
     assert_eq!(world.poll(), []);
 }
 
-/// It may have to resume on another node at any moment. That node must still have the history.
+/// An idle watch may have to resume on another node at any moment. That node must still have the
+/// history.
 #[test]
 fn an_idle_watcher_can_always_resume_from_its_last_progress() {
     let mut world = World::new(Settings {

@@ -26,8 +26,11 @@ impl StateMachine for Account {
     type Output = Option<i64>;
 
     fn apply(&mut self, at: LogId, command: &Bytes) -> Result<Option<i64>, ApplyError> {
-        let amount = command.as_ref().try_into().map(i64::from_le_bytes);
-        let amount = amount.map_err(|_| ApplyError(format!("{at} is no amount")))?;
+        let amount = command
+            .as_ref()
+            .try_into()
+            .map(i64::from_le_bytes)
+            .map_err(|_| ApplyError(format!("{at} is no amount")))?;
         if let Some(applied) = &mut self.applied_here {
             *applied += 1;
         }

@@ -35,12 +35,12 @@ pub(crate) type AppReplica<A> = Replica<<A as App>::Backend, <A as App>::Write, 
 pub(crate) trait App: Sized {
     /// The state of a node.
     type Backend: SimBackend;
-    /// The types that identify who waits for a write, a read or the status of a node.
+    /// The waiters of a write, a read and a status request: where to send each result.
     type Write;
     type Read;
     type Status;
 
-    /// Whether commands have sessions. Only then can a leader let the members hash their states.
+    /// Whether commands have sessions. Only then can a leader start a divergence check.
     const HAS_SESSIONS: bool;
 
     /// Creates the state for a node with this disk, and with a release that supports cluster
@@ -76,7 +76,7 @@ pub(crate) trait App: Sized {
     /// The connection of a client was closed, or could not be opened.
     fn disconnected(&mut self, client: usize, link: LinkId, reason: &str, sim: &mut Sim<'_, Self>);
 
-    /// A client has received an answer.
+    /// A client has received a response.
     fn answered(&mut self, client: usize, link: LinkId, frame: Frame, sim: &mut Sim<'_, Self>);
 
     /// A node has applied an entry. `leader` is the leader of its term. Each entry is reported at
@@ -122,7 +122,7 @@ pub(crate) trait App: Sized {
         let _ = (replica, batch);
     }
 
-    /// The time for a job has come, see [`Effect::StartJob`].
+    /// Runs a background job that is due. See [`Effect::StartJob`].
     fn run_job(&mut self, host: usize, sim: &mut Sim<'_, Self>) {
         let _ = (host, sim);
     }
@@ -156,7 +156,7 @@ pub(crate) trait App: Sized {
         sim: &mut Sim<'_, Self>,
     );
 
-    /// A node can answer a read now, or the read has failed.
+    /// A node can serve a read now, or the read has failed.
     fn read(
         &mut self,
         replica: &mut AppReplica<Self>,
@@ -173,7 +173,8 @@ pub(crate) trait App: Sized {
         sim: &mut Sim<'_, Self>,
     );
 
-    /// While clients rest, they start no operations, and only finish the open ones.
+    /// Pauses or resumes the clients. Paused clients start no operations, and only finish the open
+    /// ones.
     fn set_resting(&mut self, rest: bool);
 
     /// Returns whether clients send commands that need the newer cluster version.
@@ -209,12 +210,12 @@ pub(crate) trait App: Sized {
         let _ = call;
     }
 
-    /// Checks the whole history at the end of a run. Hits the coverage marks that it finds.
-    /// `stores` are the key-value stores of the undamaged nodes, with their history files.
+    /// Checks the whole history at the end of a run. Records coverage marks in `marks`. `stores`
+    /// are the key-value stores of the nodes that were never corrupted, with their history files.
     fn check_history(&mut self, stores: &[(Store, Archive)], marks: &mut Marks) -> HistoryResult;
 }
 
-/// Counts the spans that overlap with another one.
+/// Counts the time spans that overlap with at least one other span.
 pub(crate) fn concurrent(spans: impl Iterator<Item = (u64, u64)>) -> u64 {
     let mut spans: Vec<(u64, u64)> = spans.collect();
     spans.sort_unstable();
@@ -238,11 +239,11 @@ pub(crate) fn concurrent(spans: impl Iterator<Item = (u64, u64)>) -> u64 {
 /// The result of the check of a history.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum HistoryResult {
-    /// The history can be explained.
+    /// The history passes all checks.
     Good,
     /// The check gave up.
     Inconclusive(String),
-    /// The history cannot be explained.
+    /// The history violates an invariant, such as linearizability.
     Bad(Violation),
 }
 
@@ -251,7 +252,8 @@ pub(crate) enum ClientRequest<A: App> {
     Write(Bytes, A::Write),
     Read(ReadRequest<A::Read>),
     Status(A::Status),
-    /// It needs no replica. Its answers follow after the next round.
+    /// The service has handled the request without the replica. The responses follow after the next
+    /// round.
     Handled,
     /// Not a valid request. The node closes the connection.
     HangUp,
@@ -283,7 +285,7 @@ pub(crate) enum Effect<A: App> {
     SendRequest { link: LinkId, frame: OutgoingFrame },
     /// Send a frame from a node.
     SendResponse { link: LinkId, frame: OutgoingFrame },
-    /// Pass a request to a node without a connection, like a program that embeds the node.
+    /// Pass a request to a node without a connection, like an application that embeds the node.
     CallNode { host: usize, call: LocalRequest<A> },
     /// Begin another round of a node loop.
     WakeNode { host: usize },
@@ -311,8 +313,8 @@ pub(crate) enum LocalRequest<A: App> {
     Read(ReadRequest<A::Read>),
 }
 
-/// The simulator, as an application sees it. It has the time and random numbers, and collects what
-/// the application wants to be done.
+/// The context of an application's callbacks: the time, random numbers, and the list of effects
+/// that the simulator carries out afterwards.
 pub(crate) struct Sim<'a, A: App> {
     pub(crate) now: Time,
     pub(crate) rng: &'a mut Rng,

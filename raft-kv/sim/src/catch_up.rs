@@ -1,4 +1,4 @@
-//! When nodes have caught up with the leader, and how long that may take.
+//! The liveness check that all nodes catch up with the leader (L3), and its deadlines.
 //!
 //! The limits of some seeds let one entry, or one block of a snapshot, take a whole round trip. So
 //! a deadline has a fixed part, and a part that follows from the amount of data.
@@ -18,7 +18,7 @@ impl<A: App> World<A> {
     /// Each block of the longest snapshot transfer extends the timeout by the most that a block can
     /// take without faults. So a transfer fails the check if it hangs, crawls or keeps restarting.
     pub(crate) fn wait_for_catch_up(&mut self, wait_timeout: Duration, hosts: &[usize]) -> Checked {
-        // Earlier transfers explain no delay.
+        // Snapshot transfers before this wait must not extend the deadline.
         for process in self.hosts.iter_mut().flat_map(|host| &mut host.process) {
             process.snapshots.reported_blocks = 0;
         }
@@ -81,7 +81,7 @@ impl<A: App> World<A> {
         let lacking = followers.map(|peer| status.last.index.0.saturating_sub(peer.match_index.0));
         let backlog = lacking.max().unwrap_or(0);
 
-        // An append holds at least one entry.
+        // An `AppendEntries` holds at least one entry.
         let tuning = &self.setup.tuning;
         let entries_per_append = (tuning.batch_bytes_max / COMMAND_BYTES_MAX).max(1);
         let window = (tuning.inflight_appends_max * entries_per_append) as u64;
@@ -91,7 +91,7 @@ impl<A: App> World<A> {
 
     /// Returns how long one of these nodes may have needed for the blocks that it has stored.
     fn time_for_reported_blocks(&self, hosts: &[usize]) -> Duration {
-        // A database reports steps, which include requests that get no answer.
+        // A database reports steps, which include requests that get no response.
         if self.setup.has_database {
             return Duration::ZERO;
         }

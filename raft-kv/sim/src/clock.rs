@@ -8,7 +8,8 @@ use crate::event_queue::Time;
 /// Converts between simulated time and the time that a machine's clock shows.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Clock {
-    /// When the current rate began: in simulated time, and (`then`) on this clock.
+    /// When the current rate began, in simulated time. `local_at_since` is what this clock showed
+    /// then.
     since: Time,
     then: Duration,
     /// The speed in thousandths. 1000 is exact.
@@ -53,7 +54,7 @@ fn nanos(count: u128) -> Duration {
     Duration::from_nanos(u64::try_from(count).unwrap_or(u64::MAX))
 }
 
-/// For each node, its clock after each change.
+/// The history of each node's clock: its state after each jump or change of rate.
 #[derive(Default)]
 pub(crate) struct Clocks(Vec<Vec<(Time, Clock)>>);
 

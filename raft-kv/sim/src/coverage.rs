@@ -31,7 +31,7 @@ marks! {
     LeaderDeposed,
     /// A follower truncated conflicting entries.
     LogCut,
-    /// A follower rejected an append because it lacks the entry before it.
+    /// A follower rejected `AppendEntries` because it lacks the previous entry.
     Conflict,
     /// A machine lost power during a write.
     CrashInWrite,
@@ -53,7 +53,7 @@ marks! {
     Retried,
     /// A client does not know the outcome of an operation.
     Unknown,
-    /// A node refused a write because it was busy.
+    /// A node rejected a write because it was busy.
     Busy,
     /// A connection was closed because it was silent.
     Silence,
@@ -65,7 +65,7 @@ marks! {
     FrameDamaged,
     /// A node received a message of an earlier term.
     OldTerm,
-    /// A node repaired its damaged data directory.
+    /// A node repaired its corrupt data directory.
     Repaired,
     /// A leader sent entries again that a node had acknowledged, and then lost.
     EntriesSentAgain,
@@ -73,7 +73,7 @@ marks! {
     RolledBack,
     /// The last write of a node was corrupted, and nothing proved that it had been complete.
     LastWriteCorrupted,
-    /// One of these two faults hit a leader.
+    /// A disk rollback or a corrupt last write hit a leader.
     LeaderForgot,
     /// A leader proved to a node that it had forgotten entries.
     ForgettingProved,
@@ -83,17 +83,17 @@ marks! {
     ReplicationStalled,
     /// A node refused a restarted peer, whose earlier process still seemed to be connected.
     SecondProcessRefused,
-    /// A node received everything that it had lost to damage.
+    /// A node received all entries that it had lost to corruption.
     ClaimEnded,
     /// All voters had lost entries, and repaired each other without a leader.
     RepairedWithoutLeader,
     /// A node without a leader completed a snapshot from the files of any nodes.
     SnapshotRepaired,
-    /// Damage left no copy of something, and the nodes said so.
+    /// Corruption destroyed every copy of some data, and the nodes reported the loss.
     StoppedByDamage,
-    /// A running node fetched damaged values from another one.
+    /// A running node repaired corrupt values with copies from another node.
     ValuesRepaired,
-    /// A running node replaced its damaged files.
+    /// A running node replaced its corrupt files.
     ReplacedWhileRunning,
     /// A node received items of a checkpoint.
     ItemsFetched,
@@ -117,7 +117,7 @@ marks! {
     SlowNodesTolerated,
     /// A membership change was committed.
     MembershipChanged,
-    /// A joint membership was committed.
+    /// A joint configuration was committed.
     Joint,
     /// A node learned that it was removed.
     Removed,
@@ -143,7 +143,7 @@ marks! {
     LogPurged,
     /// A machine lost power while it wrote, read or received a snapshot.
     CrashInSnapshot,
-    /// The cluster version rose.
+    /// The cluster version was upgraded.
     VersionRaised,
     /// A command was executed that needs the newer cluster version.
     NewerCommand,
@@ -173,7 +173,7 @@ marks! {
     SemaphoreShared,
     /// A client at the back of a semaphore's queue knew only some of the older keys.
     SemaphoreBack,
-    /// A guarded write was refused, because the client had lost the lock.
+    /// A guarded write was rejected, because the client had lost the lock.
     FormerHolder,
     /// A holder was told that another client deleted its key.
     LockKeyDeleted,
@@ -201,19 +201,19 @@ marks! {
     Forbidden,
     /// A watch ended because its user may not watch these keys any more.
     WatchForbidden,
-    /// The node loop answered a read from memory.
+    /// The node loop served a read from memory.
     ReadInLoop,
-    /// A thread added evicted values to the answer to a read.
+    /// A thread added evicted values to the reply to a read.
     ReadOfEvicted,
-    /// A thread answered a long read from a copy of the store.
+    /// A thread served a long read from a copy of the store.
     ReadFromCopy,
-    /// A token was revoked between the admission of a read and its answer.
+    /// A token was revoked between the admission of a read and its response.
     RevokedWhileReading,
     /// The renewal of a lease waited for the next entry.
     RenewalWaited,
-    /// The renewal of a lease was refused, because the lease was gone.
+    /// The renewal of a lease was rejected, because the lease was gone.
     RenewalRefused,
-    /// A long write of a user got its turn.
+    /// Fair queueing admitted a user's long write.
     LongWrite,
     /// The log has a command `Put`.
     CommandPut,
@@ -265,9 +265,9 @@ marks! {
     PutKeepsValue,
     /// A put keeps the lease of its key.
     PutKeepsLease,
-    /// A transaction that only reads was answered without the log.
+    /// A transaction that only reads was served without the log.
     ReadTransaction,
-    /// An alarm refused a command.
+    /// An alarm rejected a command.
     AlarmRefused,
     /// A leader left requests in their queue, because its disk had too much to write.
     RequestsHeldBack,
@@ -277,19 +277,20 @@ marks! {
     Stopped,
     /// A node that was told to stop transferred leadership.
     StoppedAfterTransfer,
-    /// A node stopped before it could answer all requests.
+    /// A node stopped before it could respond to all requests.
     StoppedWithOpen,
     /// A node had fetched the database of another one, and began to install it.
     DatabaseFetched,
-    /// A power cut or a disk error was aimed at that.
+    /// A power cut or a disk error was aimed at the installation of a fetched database.
     ReplacementDisturbed,
-    /// After damage, a node started with a database that was unreadable, or behind its snapshot.
+    /// After corruption, a node started with a database that was unreadable, or behind its
+    /// snapshot.
     DatabaseLostState,
-    /// Two members compared their whole states.
+    /// A divergence check compared the whole states of two members.
     StatesCompared,
-    /// All voters reported that one output of one member differed.
+    /// All voters reported a divergence in one output of one member.
     OutputsDiffered,
-    /// All voters reported that the state of one member differed.
+    /// All voters reported that the state of one member had diverged.
     StatesDiffered,
 }
 
@@ -301,7 +302,7 @@ impl Mark {
         Self::DatabaseLostState,
     ];
 
-    /// The marks that both kinds of runs reach.
+    /// The marks that runs with a database and runs with the store both reach.
     const OF_BOTH: [Self; 3] = [
         Self::StatesCompared,
         Self::OutputsDiffered,

@@ -1,4 +1,5 @@
-//! A run: a time with faults, then a time without them in which the cluster has to recover.
+//! The phases of a run: fault injection, then a period without faults in which the cluster has to
+//! recover.
 
 use std::any::Any;
 use std::cell::RefCell;
@@ -21,14 +22,14 @@ use crate::setup::Setup;
 use crate::trace::Record;
 use crate::world::{Checked, World};
 
-/// How often a wait looks at its condition, in virtual time.
+/// How often a wait checks its condition, in virtual time.
 pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// A run with fewer acknowledged operations proves too little.
+/// The minimum number of acknowledged operations. A run with fewer proves too little.
 const ENOUGH: u64 = 200;
-/// An operation of a client ends within this time, also if it cannot succeed.
+/// The longest time that a client operation may take, even if it cannot succeed.
 const ENDS_WITHIN: Duration = Duration::from_secs(20);
-/// A watcher that gets no further for this long is stuck, or has all revisions.
+/// The longest time that a watcher may make no progress. After that, it is stuck or up to date.
 const WATCHER_PAUSE_MAX: Duration = Duration::from_secs(10);
 
 /// The result of a run.
@@ -113,7 +114,7 @@ thread_local! {
     static LOCATION: RefCell<String> = const { RefCell::new(String::new()) };
 }
 
-/// Stops panics from printing. A run reports its panic with the location. Only for programs that do
+/// Stops panics from printing. A run reports its panic with the location. Only for binaries that do
 /// nothing but simulate.
 pub fn keep_panics_quiet() {
     std::panic::set_hook(Box::new(|panic| {
@@ -153,7 +154,8 @@ impl<A: App> World<A> {
         let stores: Vec<_> = stores.collect();
         let result = self.app.check_history(&stores, &mut self.marks);
 
-        // Last, because it may stop the cluster for good. I4 to I6 still show a lost entry.
+        // These checks come last, because corruption may stop the cluster for good. I4 to I6 still
+        // show a lost entry.
         if let HistoryResult::Good = result {
             self.check_divergence()?;
             self.damage_one_database(&good)?;
@@ -192,7 +194,7 @@ impl<A: App> World<A> {
         })
     }
 
-    /// Runs as long as watchers get further. They may have waited for the history, and read it
+    /// Runs as long as watchers make progress. They may have waited for the history, and read it
     /// slowly if its files are very small.
     fn wait_for_watchers(&mut self) -> Checked {
         loop {
@@ -307,7 +309,7 @@ impl<A: App> World<A> {
             result => return result,
         }
 
-        // The leader has to refuse commands that need the newer version, and each occupies its
+        // The leader has to reject commands that need the newer version, and each occupies its
         // client until its time limit. Repeat the whole check with commands that can succeed.
         self.stop_clients()?;
         self.app.stop_newer_commands();
@@ -340,7 +342,7 @@ impl<A: App> World<A> {
         };
 
         for host in 0..belong {
-            // Only a start shows whether a damaged node can repair itself.
+            // Only a start shows whether a corrupt node can repair itself.
             if let Data::Damaged { .. } = self.hosts[host].data {
                 self.kill_process(host, "killed");
                 self.start(host)?;
@@ -353,8 +355,8 @@ impl<A: App> World<A> {
 
         let majority = belong / 2 + 1;
         let rng = &mut self.rngs.nodes;
-        // While the membership may change, it is unknown which nodes are a majority.
-        // A node that has forgotten something needs the answers of all voters.
+        // While the membership may change, it is unknown which nodes are a majority. A node that
+        // has forgotten something needs survey responses from all voters.
         let with_all = rng.bool() || changes || self.rollbacks.forgetful_host().is_some();
         let mut core = good.clone();
         // A node that has lost the end of its log votes only after the next election.
@@ -413,21 +415,22 @@ impl<A: App> World<A> {
         core.iter().find(leads).copied()
     }
 
-    /// For each member, its machine, if that is one of these. Empty unless there are several
-    /// voters.
+    /// Returns the machine of each member, or `None` if it is not intact or not among `hosts`. The
+    /// list is empty unless there are several voters.
     pub(crate) fn members_among(&self, hosts: &[usize]) -> Vec<Option<usize>> {
         let leader = self
             .leader(hosts)
             .and_then(|leader| self.hosts[leader].process.as_ref());
-        let raft = leader.and_then(|process| process.replica.raft());
-        let raft = raft.filter(|raft| raft.membership().voters().len() > 1);
+        let raft = leader
+            .and_then(|process| process.replica.raft())
+            .filter(|raft| raft.membership().voters().len() > 1);
         let members = raft.iter().flat_map(|raft| raft.membership().members());
 
         let host_of = |member| {
             hosts
                 .iter()
                 .copied()
-                .find(|&it| self.hosts[it].is_intact(member))
+                .find(|&host| self.hosts[host].is_intact(member))
         };
         members.map(|(member, _)| host_of(member)).collect()
     }
@@ -457,14 +460,13 @@ impl<A: App> World<A> {
             let state = match (&machine.process, machine.abandoned) {
                 (Some(process), _) => {
                     let view = process.replica.view();
-                    let lacks = process
-                        .replica
-                        .not_found()
-                        .map(|it| format!(" ({})", it.what));
                     let replica = &process.replica;
                     let problem = replica.backend().report().problems.into_iter().next();
-                    let lacks = lacks.or(problem.map(|it| format!(" ({it})")));
-                    let lacks = lacks.unwrap_or_default();
+                    let lacks = match (replica.not_found(), problem) {
+                        (Some(missing), _) => format!(" ({})", missing.what),
+                        (None, Some(problem)) => format!(" ({problem})"),
+                        (None, None) => String::new(),
+                    };
                     format!(
                         "{:?} term {} applied {}{lacks}",
                         view.role, view.term, view.applied

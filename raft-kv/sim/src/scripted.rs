@@ -6,8 +6,8 @@
 //! go to the test. So a test can fail each single operation of a disk, stop between two steps of a
 //! repair, or begin with a state that breaks the invariants of a run.
 //!
-//! It takes actions and writes the log with the same code as the node of a run. Reads of the log
-//! and the worker are the production code.
+//! A scripted node takes actions and writes the log with the same code as the node of a run. Reads
+//! of the log and the worker are the production code.
 
 use std::cell::Cell;
 use std::path::Path;
@@ -27,11 +27,11 @@ use crate::node::process::next_action;
 
 /// A replica with its disk. `W` and `R` are the waiters of writes and reads.
 pub struct ScriptedNode<D: BackendFiles<SimDisk>, W = (), R = ()> {
-    /// The test passes requests and messages directly to it.
+    /// The replica, to which the test passes requests and messages directly.
     pub replica: Replica<D::Backend, W, R>,
     /// The time since the start. The replica learns it in [`Self::advance`].
     pub now: Duration,
-    /// How long it takes to apply an entry.
+    /// How long the node takes to apply an entry.
     pub pace: Duration,
     /// The writes of a node without a disk, except those with a snapshot.
     pub writes: Vec<OwnedBatch>,
@@ -57,7 +57,7 @@ pub enum Stop {
     /// The log cannot be read.
     #[error("{0}")]
     Read(String),
-    /// The replica has given up.
+    /// The replica has stopped with an error.
     #[error(transparent)]
     Exit(#[from] Exit),
 }
@@ -89,7 +89,8 @@ impl<D: BackendFiles<SimDisk>, W, R> ScriptedNode<D, W, R> {
         })
     }
 
-    /// A node whose disk the test plays. Its jobs and its reads of the log go to the test.
+    /// Creates a node without a disk, so that the test can act as the disk. Its jobs and its reads
+    /// of the log go to the test.
     pub fn without_disk(replica: Replica<D::Backend, W, R>) -> Self {
         Self {
             replica,
@@ -103,7 +104,7 @@ impl<D: BackendFiles<SimDisk>, W, R> ScriptedNode<D, W, R> {
         }
     }
 
-    /// From now on, the node does its jobs itself, at once.
+    /// Starts the worker, so that the node runs its background jobs itself, synchronously.
     ///
     /// # Panics
     ///
@@ -120,8 +121,8 @@ impl<D: BackendFiles<SimDisk>, W, R> ScriptedNode<D, W, R> {
         self.replica.advance(self.now);
     }
 
-    /// Carries out actions until there are none. `script` gets all that the node does not carry out
-    /// itself, such as messages and answers.
+    /// Carries out actions until there are none. `script` gets every action that the node does not
+    /// carry out itself, such as messages and responses.
     pub fn settle(
         &mut self,
         mut script: impl FnMut(&mut Replica<D::Backend, W, R>, Action<D::Backend, W, R>),
@@ -139,7 +140,7 @@ impl<D: BackendFiles<SimDisk>, W, R> ScriptedNode<D, W, R> {
         Ok(())
     }
 
-    /// Returns the action if it is for the test.
+    /// Carries out an action, or returns it if the test has to handle it.
     fn carry_out(
         &mut self,
         action: Action<D::Backend, W, R>,

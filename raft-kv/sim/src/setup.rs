@@ -27,8 +27,8 @@ pub struct Setup {
     pub coordination: Coordination,
     /// Whether the clients send their linearizable reads to all nodes.
     pub reads_at_all_nodes: bool,
-    /// Whether the cluster runs as under Kubernetes: clients are behind a load balancer, wiped nodes
-    /// are readmitted, and voters have priorities.
+    /// Whether the cluster runs as under Kubernetes: clients are behind a load balancer, wiped
+    /// nodes are readmitted, and voters have priorities.
     pub is_orchestrated: bool,
     /// The classes of faults that may occur.
     pub faults: Faults,
@@ -55,7 +55,7 @@ pub struct Coordination {
 }
 
 impl Coordination {
-    /// No such clients.
+    /// No transaction, lock or watch clients.
     pub const NONE: Self = Self {
         transactors: 0,
         lockers: 0,
@@ -63,13 +63,13 @@ impl Coordination {
         history_revisions_max: 50_000,
     };
 
-    /// Returns the number of these clients.
+    /// Returns the number of transaction, lock and watch clients.
     #[must_use]
     pub const fn clients(&self) -> usize {
         self.transactors + self.lockers + self.watchers
     }
 
-    /// In half of the runs, there are none.
+    /// Draws the numbers of clients. Half of the runs have only single-key clients.
     fn draw(seed: u64) -> Self {
         let mut rng = stream(seed, Purpose::Setup, 5);
         if rng.bool() {
@@ -98,22 +98,23 @@ pub struct Tuning {
     pub election_timeout: Duration,
     /// The size of a log segment.
     pub segment_bytes: u64,
-    /// The maximum size of the entries in an append.
+    /// The maximum size of the entries in one `AppendEntries`.
     pub batch_bytes_max: usize,
-    /// The maximum number of appends in flight to a follower.
+    /// The maximum number of `AppendEntries` in flight to a follower.
     pub inflight_appends_max: usize,
     /// The size of the cache for durable entries.
     pub log_cache_bytes_max: usize,
     /// The maximum number of open writes per node.
     pub writes_max: usize,
-    /// While more bytes of entries than this wait for the disk, a leader takes no requests.
+    /// The backpressure limit: a leader takes no requests while more bytes of entries wait for its
+    /// disk.
     pub backlog_bytes_max: usize,
     /// The number of entries between snapshots, and the number of entries that remain in the log
     /// before a snapshot.
     pub snapshot: (u64, u64),
     /// The size of the responses to a fetch, in bytes.
     pub response_bytes: u32,
-    /// How many of them may be under way at first. The window grows on a long link.
+    /// How many fetch responses may be in flight at first. The window grows on a long link.
     pub window: usize,
     /// The limits of the history files.
     pub history: HistoryConfig,
@@ -155,7 +156,8 @@ impl Setup {
             _ => 3,
         };
         let faults = Faults::draw(seed);
-        // From a stream of its own, so that this does not change the other values of a seed.
+        // The number of spares has its own random stream, so that it does not change the other
+        // values of a seed.
         let spares = stream(seed, Purpose::Setup, 2).usize(0..=2);
 
         Self {
@@ -298,7 +300,8 @@ impl Tuning {
     }
 }
 
-/// Files have up to a few hundred changes. A third of the runs reaches the limits.
+/// Draws the limits of the history files. A file has up to a few hundred changes. A third of the
+/// runs reaches the limits.
 fn draw_history(seed: u64) -> HistoryConfig {
     let mut rng = stream(seed, Purpose::Setup, 17);
     let file_bytes = rng.u64(5_000..100_000);
@@ -314,7 +317,8 @@ fn draw_history(seed: u64) -> HistoryConfig {
     }
 }
 
-/// In a third of the runs, snapshots are checkpoints, and few values or none stay in memory.
+/// Draws the limits of the data files. In a third of the runs, snapshots are checkpoints, and few
+/// values or none stay in memory.
 fn draw_data(seed: u64) -> Option<DataConfig> {
     let mut rng = stream(seed, Purpose::Setup, 18);
     (rng.u8(0..3) == 0).then(|| DataConfig {

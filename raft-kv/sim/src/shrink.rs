@@ -20,12 +20,12 @@ pub fn shrink(failed: Report, runs_max: usize, run: impl Fn(&Setup) -> Report) -
         run,
     };
 
-    // First, because all other attempts are faster if the run is short.
+    // Shorten the run first, because all other attempts are faster if the run is short.
     shrinker.horizon();
     shrinker.classes();
     shrinker.counts();
     shrinker.schedule();
-    // Again, because the smaller run may fail earlier.
+    // Shorten the run again, because the smaller run may fail earlier.
     shrinker.horizon();
     shrinker.best
 }

@@ -81,7 +81,7 @@ pub enum TraceEvent {
         /// The new term.
         term: Term,
     },
-    /// The commit index of a node has risen.
+    /// The commit index of a node has advanced.
     Committed {
         /// The new index.
         index: Index,
@@ -127,7 +127,7 @@ pub enum TraceEvent {
         operation: usize,
         /// The outcome.
         outcome: Outcome,
-        /// The request and the answer.
+        /// The request and its reply, as text.
         what: String,
     },
 }
@@ -135,11 +135,11 @@ pub enum TraceEvent {
 /// The outcome of a client operation, from the view of the client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Outcome {
-    /// It was executed, and there is an answer.
+    /// The operation was executed, and the client has its reply.
     Answered,
-    /// It was not executed, and never will be.
+    /// The operation was not executed, and never will be.
     NotApplied,
-    /// It may have been executed, or may still be.
+    /// The operation may have been executed, or may still be.
     Unknown,
 }
 
@@ -187,7 +187,7 @@ impl Trace {
         state: Option<NodeState>,
     ) {
         self.steps += 1;
-        // Also for records that are not kept, because equal hashes have to mean equal runs.
+        // Hash the records that are not kept too, because equal hashes have to mean equal runs.
         (self.steps, at, node, &what).hash(&mut self.hasher);
 
         if !self.whole && self.kept.len() >= KEPT {

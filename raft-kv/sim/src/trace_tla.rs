@@ -52,13 +52,13 @@ struct Lines<'a> {
     processes: BTreeMap<u64, Process>,
 }
 
-/// What the lines have said about a process.
+/// The state of a node's process, according to the lines written so far.
 #[derive(Default)]
 struct Process {
     state: Option<NodeState>,
     /// The writes that are not durable yet.
     jobs: VecDeque<u64>,
-    /// The terms and roles that it has left, with the time and the line.
+    /// The terms and roles that the process has left, with the time and the line.
     left: Vec<(Term, RoleName, Time, usize)>,
     /// The messages since its last change. Checking one of them again would show nothing new.
     checked: HashSet<String>,
@@ -119,7 +119,8 @@ impl<'a> Lines<'a> {
         self.lines.push(line);
     }
 
-    /// Says what a process has found on its disk. `state` is the first one that it shows.
+    /// Adds the line for what a restarted process has found on its disk. `state` is its first
+    /// state.
     fn restart(&mut self, record: &Record, state: &NodeState) {
         let has_data = match &record.what {
             // A single node writes its first entry at once.
@@ -129,7 +130,7 @@ impl<'a> Lines<'a> {
             _ => false,
         };
 
-        // So far, it has applied only its snapshot.
+        // So far, the process has applied only its snapshot.
         let found = if has_data {
             format!("{}, {}", self.names.state(state), state.applied)
         } else {
@@ -138,7 +139,7 @@ impl<'a> Lines<'a> {
         self.push(record, "Restarts", &found);
     }
 
-    /// Says that a node has reached `state`, by itself or because of a message.
+    /// Adds the lines that show a node reaching `state`, by itself or because of a message.
     fn change(&mut self, record: &Record, state: &NodeState, message: Option<&Envelope>) {
         let Some(old) = self.process(record).state.clone() else {
             self.process(record).state = Some(state.clone());
@@ -204,7 +205,7 @@ impl<'a> Lines<'a> {
         let entries = (old.last.index.0 + 1..=new.last.index.0).map(|index| {
             match self.entries.get(&LogId::new(index, term.0)) {
                 Some(entry) => self.names.entry(entry),
-                // It was truncated before it was written. Only its effect is known.
+                // The entry was truncated before it was written. Only its effect is known.
                 None if index == new.last.index.0 && old.membership != new.membership => {
                     format!("Change({term}, {})", self.names.membership(&new.membership))
                 }
@@ -259,9 +260,11 @@ impl Names {
 
     fn membership(&mut self, membership: &Membership) -> String {
         let mut set = |nodes: &[NodeId], replaced: &[MemberId]| {
-            let members = membership.members().map(|(member, _)| member);
-            let members = members.filter(|member| nodes.contains(&member.node));
-            let members = members.chain(replaced.iter().copied());
+            let members = membership
+                .members()
+                .map(|(member, _)| member)
+                .filter(|member| nodes.contains(&member.node))
+                .chain(replaced.iter().copied());
             let numbers = members.map(|member| self.member(member).to_string());
             numbers.collect::<Vec<_>>().join(", ")
         };
@@ -282,8 +285,10 @@ impl Names {
             _ => "follower",
         };
 
-        let vote = state.hard_state.voted_for;
-        let vote = vote.map_or_else(|| "None".into(), |vote| self.member(vote).to_string());
+        let vote = match state.hard_state.voted_for {
+            Some(candidate) => self.member(candidate).to_string(),
+            None => "None".into(),
+        };
         let term = state.hard_state.term;
         let last = id(state.last);
         let commit = state.commit;
@@ -337,7 +342,7 @@ impl Names {
             | Message::HeartbeatResponse {
                 match_index: index, ..
             } => format!("AckOf({from}, {index})"),
-            // For refusals, pre-votes and reads, only the term matters to the specification.
+            // For rejections, pre-votes and reads, only the term matters to the specification.
             _ => format!("OtherOf({from})"),
         }
     }

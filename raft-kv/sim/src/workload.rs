@@ -36,7 +36,7 @@ pub(crate) const BUDGET: u64 = 2_000_000;
 pub trait Workload {
     /// The state machine under test.
     type Machine: StateMachine;
-    /// The model that determines which answers are correct.
+    /// The model that determines which replies are correct.
     type Model: Model<Input: Clone>;
 
     /// Creates the state machine.
@@ -52,17 +52,17 @@ pub trait Workload {
     /// Generates a request.
     fn ask(&self, rng: &mut Rng) -> <Self::Model as Model>::Input;
 
-    /// Returns the command for a request, or `None` if [`Workload::read`] answers it.
+    /// Returns the command for a request, or `None` if [`Workload::read`] serves it.
     fn command(&self, ask: &<Self::Model as Model>::Input) -> Option<Bytes>;
 
-    /// Converts the output of a command to an answer.
+    /// Converts the output of a command to a reply.
     fn written(
         &self,
         ask: &<Self::Model as Model>::Input,
         output: <Self::Machine as StateMachine>::Output,
     ) -> <Self::Model as Model>::Output;
 
-    /// Answers a request from the state.
+    /// Serves a read from the state.
     fn read(
         &self,
         machine: &Self::Machine,
@@ -82,7 +82,7 @@ pub fn run_workload<W: Workload>(setup: &Setup, workload: W) -> Report {
     run(setup, Custom::new(setup, workload), false)
 }
 
-/// A request without an answer.
+/// A request without a reply.
 struct Open<I> {
     client: usize,
     ask: I,
@@ -93,9 +93,9 @@ struct Open<I> {
 struct Custom<W: Workload> {
     workload: W,
     hosts: usize,
-    /// The node that each client asks next.
+    /// The node to which each client sends its next request.
     goes_to: Vec<usize>,
-    /// The next node to try if a client knows no leader. Clients try all nodes in turn, because
+    /// The next node to try if a client knows no leader. Clients try all nodes round-robin, because
     /// removed nodes may refer to each other forever.
     turns: Vec<usize>,
     pause: Duration,
@@ -184,7 +184,7 @@ impl<W: Workload> Custom<W> {
             NotApplied::NotLeader {
                 leader: Some((node, _)),
             } => (node.0 - 1) as usize,
-            // The same node has room again later.
+            // The same node has capacity again later.
             NotApplied::Busy => return,
             _ => {
                 self.turns[open.client] += 1;
@@ -268,7 +268,9 @@ impl<W: Workload> App for Custom<W> {
                 workload.written(ask, output)
             }),
             Err(WriteFailure::NotApplied(why)) => self.refused(waiter, &why),
-            Err(WriteFailure::Unknown) => drop(self.open.remove(&waiter)),
+            Err(WriteFailure::Unknown) => {
+                self.open.remove(&waiter);
+            }
         }
     }
 
@@ -315,7 +317,7 @@ impl<W: Workload> App for Custom<W> {
         self.acknowledged
     }
 
-    /// All requests concern the same state, so all of them count.
+    /// Counts all overlapping operations, because they all concern the same state.
     fn concurrent(&self) -> u64 {
         concurrent(self.history.operations().map(|operation| {
             let end = operation.returned().unwrap_or(u64::MAX);

@@ -72,9 +72,9 @@ pub(crate) enum Event {
     },
     /// A connection request arrives.
     DialArrived { link: LinkId },
-    /// The answer to a connection request arrives.
+    /// The response to a connection request arrives.
     DialAnswered { link: LinkId, up: bool },
-    /// Give up a connection request without an answer.
+    /// Give up a connection request without a response.
     DialDeadline { link: LinkId },
     /// A packet arrives at one end of a connection.
     Deliver {
@@ -88,7 +88,7 @@ pub(crate) enum Event {
     Client { client: usize },
     /// Inject a fault of this class.
     Fault(Fault),
-    /// Let a node forget.
+    /// Roll back a node's disk, or corrupt its last write.
     Rollback(PlannedRollback),
     /// End a fault.
     Heal(Heal),
@@ -111,7 +111,7 @@ pub(crate) enum Heal {
     Process {
         host: usize,
     },
-    /// A running node checks its damaged files.
+    /// A running node scrubs its corrupt files.
     Files {
         host: usize,
         epoch: u64,
@@ -233,7 +233,7 @@ impl<A: App> World<A> {
         Ok(())
     }
 
-    /// Ends the rest of the clients. An idle one has no timer, so each is woken.
+    /// Resumes the paused clients. An idle client has no timer, so each is woken.
     pub(crate) fn resume_clients(&mut self) {
         self.app.set_resting(false);
         for client in 0..self.setup.clients() {
@@ -331,7 +331,8 @@ impl<A: App> World<A> {
                 };
                 host
             }
-            // These are not for the process. The operating system accepts connections meanwhile.
+            // The other events are not for the process. The operating system accepts connections
+            // meanwhile.
             _ => return false,
         };
 
@@ -407,8 +408,8 @@ impl<A: App> World<A> {
         Ok(())
     }
 
-    /// Passes a request to a node from a program that embeds it. If the node is down, so is the
-    /// program.
+    /// Passes a request to a node from the application that embeds it. If the node is down, so is
+    /// the application.
     fn call(&mut self, host: usize, call: LocalRequest<A>) {
         let Some(process) = self
             .hosts

@@ -1,4 +1,4 @@
-//! A campaign that is resumed has the same result as one without an interruption.
+//! Tests that a resumed campaign of seeds has the same result as one without an interruption.
 
 use serde_json::json;
 use xtask_process::hermetic_command;

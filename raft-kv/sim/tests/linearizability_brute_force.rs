@@ -35,7 +35,8 @@ impl Tally {
     }
 }
 
-/// Returns a history with random times and answers. Each answer is one that the machine can give.
+/// Returns a history with random times and responses. Each response is one that the machine can
+/// give.
 fn any_history<M: Machine>(random: &mut Random) -> History<M::Input, M::Output> {
     let mut history = History::new();
     let mut state = M::State::default();
@@ -106,7 +107,7 @@ fn a_lock() {
     agrees::<Lock>(4);
 }
 
-/// Returns histories of the real store, without and with a change.
+/// Calls `each` with histories of the real store, both unchanged and tampered with.
 fn store_histories(ranges_percent: u64, mut each: impl FnMut(&kv::History, bool)) {
     let random = &mut Random::new(5);
     for round in 0..2000 {
@@ -135,7 +136,7 @@ fn store_histories(ranges_percent: u64, mut each: impl FnMut(&kv::History, bool)
     }
 }
 
-/// With and without ranges.
+/// Uses histories with and without operations on ranges.
 #[test]
 #[ignore = "slow; use cargo xtask test"]
 fn the_whole_store() {

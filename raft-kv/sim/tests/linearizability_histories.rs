@@ -96,7 +96,7 @@ fn later_reads_do_not_return_older_values() {
          B read -> 1      [1..3]
          C read -> 0      [4..6]",
     );
-    // The writes overlap, so they may have taken effect in the other order.
+    // The reads overlap, so they may have taken effect in the other order.
     good::<Register>(
         "A write 1 -> ok  [0..9]
          B read -> 1      [1..4]
@@ -174,7 +174,7 @@ fn two_equal_unanswered_writes_may_both_be_applied() {
          C write 2 -> ok  [3..4]
          C read -> 1      [5..6]",
     );
-    // The second addition starts too late to explain the answer.
+    // The second write starts too late to explain the response.
     bad::<Register>(
         "A write 1        [0..?]
          C read -> 1      [1..2]
@@ -275,7 +275,7 @@ fn a_lock_has_one_holder() {
         "A take -> 1      [0..1]
          B take -> 2      [2..3]",
     );
-    // The lock may be free before the answer arrives.
+    // The lock may be free before the response arrives.
     good::<Lock>(
         "A take -> 1      [0..1]
          A free 1 -> ok   [2..9]
@@ -305,7 +305,7 @@ fn an_old_token_does_not_free_the_lock() {
          B take -> 2      [4..5]
          A free 1 -> ok   [6..7]",
     );
-    // A client without an answer has taken and freed the lock in between.
+    // A client without a response has taken and freed the lock in between.
     good::<Lock>(
         "A take           [0..?]
          A free 1         [2..?]

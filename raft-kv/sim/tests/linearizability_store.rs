@@ -1,5 +1,5 @@
-//! Long histories of the real store with many clients and lost answers. The order of execution has
-//! to explain them, unless the store has one of several bugs.
+//! Long histories of the real store with many clients and lost responses. The order of execution
+//! has to explain them, unless the store has one of several bugs.
 
 use std::cell::RefCell;
 
@@ -32,7 +32,7 @@ fn run(random: &mut Random, plan: &Plan, asks: Asks, bug: Bug) -> (Run<Input, Ou
     let apply = |input: &Input, answered: bool| {
         let mut store = store.borrow_mut();
         old.push(store.clone());
-        // Without an answer or a read of the key, the bug has no visible effect.
+        // Without a response or a read of the key, the bug has no visible effect.
         let strikes =
             answered && asks.borrow().next + 60 < plan.operations as u64 && chance.percent(3);
         let write = matches!(input, Input::Write(_));

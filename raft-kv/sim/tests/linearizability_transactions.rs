@@ -169,7 +169,7 @@ fn run(seed: u64, clients: usize, unknown_percent: u64, bug: Bug) -> (Run<Input,
         }
     };
     let done = run_clients(&mut random, &plan, next, apply);
-    // A client normally cannot use a lease whose grant had no answer. But these clients guess the
+    // A client normally cannot use a lease whose grant had no response. But these clients guess the
     // ids of leases.
     let unanswered = done.history.operations().any(|operation| {
         let grant = matches!(operation.input, Input::Write(Operation::Grant(_)));
@@ -211,7 +211,7 @@ fn every_bug_is_found() {
     }
 }
 
-/// With one client, the order is known. It explains the history, but not if an answer is replaced.
+/// With one client, the order is known. It explains the history, but not if a response is replaced.
 #[test]
 #[ignore = "slow; use cargo xtask test"]
 fn the_order_of_execution_explains_the_history() {

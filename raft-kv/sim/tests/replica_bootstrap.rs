@@ -338,7 +338,7 @@ fn each_node_reports_a_wiped_node_once() {
     world.run(5);
     for incarnation in [2002, 2003] {
         world.wipe(2);
-        // It receives no answer, so it continues to ask.
+        // Node 2 receives no response, so it continues to ask.
         world.cut.extend([(1, 2), (3, 2)]);
         world.notices.clear();
         world.start(2);

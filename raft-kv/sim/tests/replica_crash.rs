@@ -1,6 +1,6 @@
 //! Three nodes on simulated disks run a script. A fault occurs at each single operation of each
 //! disk. No acknowledged write may be lost or applied twice, all nodes must have equal states, and
-//! every request must have one answer.
+//! every request must have one response.
 
 use crate::replica_harness::{Answer, ELECTION_TICKS, World};
 use raft_log_sim::{Fault, Keep};

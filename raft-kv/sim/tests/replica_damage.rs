@@ -41,7 +41,7 @@ const OWN: LogId = LogId::new(3, 1);
 /// The last entry of the leader's snapshot.
 const RECEIVED: LogId = LogId::new(9, 1);
 
-/// A data file with one value. None if it is damaged.
+/// A data file with one value. None if it is corrupt.
 struct File(Option<Bytes>);
 
 impl ValueFile for File {
@@ -161,11 +161,11 @@ fn disk(voters: u64) -> FormedDisk {
     }
 }
 
-/// Node 1. No other node answers its messages, except with the file of a snapshot.
+/// Node 1. No other node responds to its messages, except with the file of a snapshot.
 struct Node {
     scripted: ScriptedNode<StoreFiles<SimDisk>>,
     membership: Membership,
-    /// For each read that has ended, whether it was answered.
+    /// For each read that has ended, whether it was served.
     reads: Vec<bool>,
     /// The actions that [`Node::run`] has not carried out.
     ignored: Vec<Action<StoreBackend, (), ()>>,
@@ -176,7 +176,7 @@ impl Node {
         let mut core = Config::new(7);
         core.election_timeout_ticks = ELECTION_TICKS;
         core.heartbeat_ticks = 3;
-        // The tests play only a leader, and no voters that could answer.
+        // The tests play only a leader, and no voters that could respond.
         core.survey_timeout_ticks = Some(0);
         let history = HistoryConfig::new(HISTORY_BYTES_MAX);
         let backend = StoreBackend::new(machine, history, DataConfig::new(0));
@@ -211,8 +211,8 @@ impl Node {
                     job: StoreJob::LoadValues { items },
                     ..
                 }) => {
-                    let loaded = items.iter().try_for_each(Item::load_value);
-                    let loaded = loaded.map_err(|error| LostValues {
+                    let outcome = items.iter().try_for_each(Item::load_value);
+                    let loaded = outcome.map_err(|error| LostValues {
                         items,
                         why: error.to_string(),
                     });
@@ -326,7 +326,7 @@ impl Node {
         let problems = self.scripted.replica.backend().report().problems;
         problems
             .iter()
-            .any(|it| it.kind == ProblemKind::EntryNeedsLostValue)
+            .any(|problem| problem.kind == ProblemKind::EntryNeedsLostValue)
     }
 }
 
@@ -362,7 +362,7 @@ fn a_node_that_has_lost_its_state_answers_no_stale_read_until_a_snapshot_is_rest
     assert_eq!(node.reads, [false, false, false, true]);
 }
 
-/// Clients cannot renew their leases during this time.
+/// Clients cannot renew their leases while the leader waits.
 #[test]
 fn no_lease_expires_while_the_leader_waits_for_a_lost_value() {
     let mut node = Node::with_damaged_value(1);
@@ -401,7 +401,8 @@ fn a_snapshot_ends_the_wait_for_a_lost_value() {
     assert!(!node.scripted.replica.backend().status().is_waiting);
 }
 
-/// Its log does not grow meanwhile, so only the snapshot shows that the disk is full.
+/// The node's log does not grow during the transfer, so only the snapshot shows that the disk is
+/// full.
 #[test]
 fn the_history_gives_way_to_a_snapshot_that_finds_no_space() {
     let mut node = Node::start(disk(2), state());
@@ -461,7 +462,8 @@ fn damaged_files_stay_until_there_is_a_leader() {
     assert!(node.has_removed_damaged_files());
 }
 
-/// The lost entries may have added voters. The only voter would refuse to repair again.
+/// The lost entries may have added voters. A node that believes it is the only voter would reject
+/// another repair.
 #[test]
 fn a_node_with_a_claim_does_not_record_that_it_is_the_only_voter() {
     for claim in [None, Some(RECEIVED)] {

@@ -50,8 +50,7 @@ impl Node {
         options.record_bytes_max = 1024;
         options.background = false;
         let incarnation = || Incarnation(id);
-        let directory = open_with(disk.clone(), dir(), id, options, &backend, incarnation);
-        let directory = directory.unwrap();
+        let directory = open_with(disk.clone(), dir(), id, options, &backend, incarnation).unwrap();
         load_state(&disk, &directory, dir(), &mut backend).unwrap();
 
         let mut policy = SnapshotPolicy::new();
@@ -92,7 +91,7 @@ impl Node {
         database.unwrap().records().unwrap().len() - 1
     }
 
-    /// Tells which node has created its database.
+    /// Returns the database's salt, which shows which node has created the database.
     fn salt(&self) -> Vec<u8> {
         let file = dir().join(DATABASE_DIR).join("salt");
         self.disk.content(&file).unwrap()
@@ -141,7 +140,7 @@ impl Cluster {
         cluster
     }
 
-    /// Only the leader has applied a session. Then a read has found damage in its database.
+    /// Only the leader has applied a session. Then a read has found corruption in its database.
     fn with_damaged_leader() -> Self {
         let mut cluster = Self::with_leader();
         cluster.is_commit_delayed = true;
@@ -256,7 +255,10 @@ impl Cluster {
     }
 
     fn next_packet(&mut self) -> Option<Packet> {
-        let at = self.network.iter().position(|it| !self.is_delayed(it))?;
+        let at = self
+            .network
+            .iter()
+            .position(|packet| !self.is_delayed(packet))?;
         self.network.remove(at)
     }
 
@@ -274,7 +276,10 @@ impl Cluster {
                 Object::with_name(&request.object).is_none()
             }
             PeerMessage::Fetch(FetchMessage::Request(request)) => {
-                let mut names = self.snapshots.iter().map(|it| Object::snapshot(*it).name());
+                let mut names = self
+                    .snapshots
+                    .iter()
+                    .map(|file| Object::snapshot(*file).name());
                 names.any(|name| name == request.object)
             }
             _ => false,
@@ -357,7 +362,7 @@ fn damaged_nodes_go_on_if_the_only_intact_one_needs_an_image() {
     cluster.run(1);
 
     cluster.finish_transfer();
-    // A damaged leader tries to transfer its leadership, and takes no writes meanwhile.
+    // A corrupt leader tries to transfer its leadership, and takes no writes meanwhile.
     cluster.run(ELECTION_TICKS);
     cluster.find_leader();
     cluster.open_session();
@@ -385,7 +390,7 @@ fn a_snapshot_survives_the_failure_of_an_attempt_that_began_before_it() {
     assert!(!cluster.reports.is_empty());
     assert!(cluster.follower().read_access().is_none());
 
-    // The attempt fails, so the damaged database serves reads.
+    // The attempt fails, so the corrupt database serves reads.
     cluster.run(3 * ELECTION_TICKS);
     assert!(cluster.follower().read_access().is_some());
     assert!(!cluster.reports.contains(&SnapshotProgress::NotStored));

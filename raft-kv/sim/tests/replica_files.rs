@@ -40,7 +40,7 @@ fn dir() -> &'static Path {
 fn empty_store() -> Store {
     Store::new(Settings {
         history_revisions_max: 3,
-        // Raising the version would cause a snapshot.
+        // Upgrading the cluster version would cause a snapshot.
         cluster_version: CLUSTER_VERSION_MAX,
         ..Settings::default()
     })
@@ -99,9 +99,9 @@ struct LoneReplica {
     scripted: ScriptedNode<OpenFiles>,
     /// The tasks that wait for the disk.
     history_tasks: Vec<HistoryTask>,
-    /// How many snapshots it has begun. None of them ends.
+    /// How many snapshots the replica has begun. None of them ends.
     snapshots: usize,
-    /// How many new segments it has asked for.
+    /// How many new segments the replica has asked for.
     retirements: usize,
 }
 

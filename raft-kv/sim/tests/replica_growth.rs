@@ -17,7 +17,7 @@ enum Step {
     Add(u64),
     Remove(u64),
     Restart(u64),
-    /// Stops or resumes the appends to a node, so that it is a member without a log for longer.
+    /// Stops or resumes `AppendEntries` to a node, so that it is a member without a log for longer.
     ToggleAppends(u64),
     Run {
         ticks: u32,
@@ -42,7 +42,7 @@ fn is_running(world: &World, node: u64) -> bool {
     host.is_some_and(|host| host.live.is_some())
 }
 
-/// Asks the leader for a change, if there is one. It may refuse.
+/// Asks the leader for a change, if there is one. The leader may reject it.
 fn try_change(world: &mut World, step: ChangeStep) {
     let Some(leader) = world.leader() else { return };
     let replica = world.replica_mut(leader);
@@ -112,7 +112,7 @@ proptest! {
 
     #[test]
     #[ignore = "slow; use cargo xtask test"]
-    fn nodes_send_only_what_they_can_decode(steps in prop::collection::vec(step(), 1..30)) {
+    fn every_message_is_decodable_during_random_membership_changes(steps in prop::collection::vec(step(), 1..30)) {
         run(&steps);
     }
 }

@@ -1,4 +1,4 @@
-//! A leader at the limits that all its clients share, and what it still does for others.
+//! Overload of a leader: reaching the limit for one kind of request must not block other kinds.
 
 use raft_node_replica::{Freshness, NotApplied, ReplicaConfig, WriteFailure};
 

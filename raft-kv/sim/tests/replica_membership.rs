@@ -13,7 +13,7 @@ use raft_node_replica::bootstrap::{BootstrapMessage, Formed};
 
 use crate::replica_harness::{ELECTION_TICKS, Tally, World, dir, log_options};
 
-/// Enough for a change and its effects, and for finding a node that has moved.
+/// Enough ticks for a change and its effects, and for finding a node that has moved.
 const LONG: u32 = 20 * ELECTION_TICKS;
 
 /// Returns the leader. Unlike `World::elect`, this starts no nodes.
@@ -259,7 +259,7 @@ fn a_removed_node_stops_sending() {
     is_quiet(&mut world, leaves);
 }
 
-/// Another program may listen at its address by then.
+/// Another process may listen at the removed node's address by then.
 #[test]
 fn nobody_connects_to_a_removed_node_for_long() {
     let (mut world, leader) = formed(3);
@@ -275,7 +275,7 @@ fn nobody_connects_to_a_removed_node_for_long() {
     assert!(dials(&world), "it could not learn that it was removed");
     world.run(LONG);
     assert!(!dials(&world));
-    // It asks when it returns, and gets an answer.
+    // The removed node asks when it returns, and gets a response.
     world.start(leaves);
     world.run(LONG);
     is_quiet(&mut world, leaves);
@@ -292,7 +292,7 @@ fn a_removed_leader_stops_sending() {
     is_quiet(&mut world, leader);
 }
 
-/// The others must still receive its last entries and its last message. F-M7.
+/// The other nodes must still receive the leader's last entries and its last message. F-M7.
 #[test]
 fn a_removed_leader_transfers_leadership_while_clients_write() {
     let (mut world, leader) = formed(3);
@@ -324,7 +324,7 @@ fn a_removed_leader_transfers_leadership_while_clients_write() {
     same_state(&world, &others);
 }
 
-/// It could make the members connect to any address.
+/// Otherwise, a removed node could make the members connect to any address.
 #[test]
 fn members_connect_to_a_removed_node_only_at_its_old_address() {
     let (mut world, leader) = formed(3);
@@ -383,7 +383,9 @@ fn a_repair_knows_the_voters_that_the_readable_log_lacks() {
     members_file::write(disk, dir(), status.membership_at.index, &status.membership).unwrap();
     disk.rot(&dir().join(SUPERBLOCK), |bytes| bytes.fill(0));
     disk.rot(&dir().join(format!("{:020}.seg", 1)), |bytes| {
-        let mut entries = records(bytes).into_iter().filter(|it| it.entry.is_some());
+        let mut entries = records(bytes)
+            .into_iter()
+            .filter(|record| record.entry.is_some());
         bytes[entries.nth(2).unwrap().bytes].fill(0);
     });
 

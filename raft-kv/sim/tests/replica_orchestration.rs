@@ -3,9 +3,9 @@
 use raft_core::{ChangeStep, MemberId, MembershipChange, NodeId};
 use raft_node_replica::{Notice, pause_replacements};
 
-use crate::replica_harness::{ELECTION_TICKS, REPLACE_AFTER_TICKS as T, World};
+use crate::replica_harness::{ELECTION_TICKS, REPLACE_AFTER_TICKS, World};
 
-/// Enough for an election, or for a change and the next pings.
+/// Enough ticks for an election, or for a change and the next pings.
 const SOON: u32 = 3 * ELECTION_TICKS;
 /// For how long a preferred voter has to be fit at first.
 const FIT: u32 = 10 * ELECTION_TICKS;
@@ -13,7 +13,7 @@ const FIT: u32 = 10 * ELECTION_TICKS;
 /// Starts a cluster that readmits members, and in which node 1 leads.
 fn cluster(voters: u64) -> World {
     let mut world = World::new(voters);
-    world.config.readmit_after_ticks = Some(T.into());
+    world.config.readmit_after_ticks = Some(REPLACE_AFTER_TICKS.into());
     world.start_all();
     let leader = world.elect();
     world.run(SOON);
@@ -22,7 +22,7 @@ fn cluster(voters: u64) -> World {
         let replica = world.replica_mut(leader);
         replica.transfer_leadership(Some(NodeId(1))).unwrap();
     }
-    world.run(T);
+    world.run(REPLACE_AFTER_TICKS);
     world.write(1, 5);
     world
 }
@@ -34,7 +34,7 @@ fn wipe(world: &mut World, node: u64) -> MemberId {
 
     let others = world.nodes().into_iter().skip(1);
     let connected = others
-        .map(|it| world.replica(it).identity().member)
+        .map(|other| world.replica(other).identity().member)
         .collect();
     world.replica_mut(1).set_connected(connected);
     world.replica(node).identity().member
@@ -46,7 +46,11 @@ fn votes(world: &World, member: MemberId) -> bool {
 }
 
 fn count(world: &World, is: fn(&Notice) -> bool) -> usize {
-    world.notices.iter().filter(|(_, it)| is(it)).count()
+    world
+        .notices
+        .iter()
+        .filter(|(_, notice)| is(notice))
+        .count()
 }
 
 fn readmissions(world: &World) -> usize {
@@ -76,7 +80,7 @@ fn prefer(world: &mut World, node: u64) {
 fn a_wiped_voter_is_readmitted_when_its_old_incarnation_has_been_silent() {
     let mut world = cluster(3);
     let new = wipe(&mut world, 3);
-    world.run(T - ELECTION_TICKS);
+    world.run(REPLACE_AFTER_TICKS - ELECTION_TICKS);
     assert_eq!(readmissions(&world), 0);
 
     world.run(2 * SOON);
@@ -92,10 +96,13 @@ fn a_voter_that_is_only_down_keeps_its_vote() {
     let member = world.replica(3).identity().member;
     world.crash(3);
 
-    world.run(10 * T);
+    world.run(10 * REPLACE_AFTER_TICKS);
     assert!(votes(&world, member));
     assert_eq!(
-        count(&world, |it| matches!(it, Notice::NotReplaced { .. })),
+        count(&world, |notice| matches!(
+            notice,
+            Notice::NotReplaced { .. }
+        )),
         0
     );
 }
@@ -104,10 +111,10 @@ fn a_voter_that_is_only_down_keeps_its_vote() {
 fn wiped_voters_are_readmitted_one_at_a_time() {
     let mut world = cluster(5);
     let new = [4, 5].map(|node| wipe(&mut world, node));
-    world.run(4 * T);
+    world.run(4 * REPLACE_AFTER_TICKS);
     assert_eq!(readmissions(&world), 1);
 
-    world.run(3 * T);
+    world.run(3 * REPLACE_AFTER_TICKS);
     assert!(new.iter().all(|member| votes(&world, *member)));
     world.check();
 }
@@ -115,12 +122,12 @@ fn wiped_voters_are_readmitted_one_at_a_time() {
 #[test]
 fn a_pause_delays_a_readmission() {
     let mut world = cluster(3);
-    pause(&mut world, 3 * T);
+    pause(&mut world, 3 * REPLACE_AFTER_TICKS);
     let new = wipe(&mut world, 3);
-    world.run(2 * T);
+    world.run(2 * REPLACE_AFTER_TICKS);
     assert_eq!(readmissions(&world), 0);
 
-    world.run(T + 2 * SOON);
+    world.run(REPLACE_AFTER_TICKS + 2 * SOON);
     assert!(votes(&world, new));
 }
 
@@ -130,7 +137,7 @@ fn a_minority_readmits_nobody() {
     wipe(&mut world, 2);
     wipe(&mut world, 3);
 
-    world.run(10 * T);
+    world.run(10 * REPLACE_AFTER_TICKS);
     assert_eq!((readmissions(&world), world.leader()), (0, None));
 }
 
@@ -165,7 +172,7 @@ fn a_preferred_voter_that_keeps_failing_gets_leadership_less_and_less_often() {
     let mut world = cluster(3);
     prefer(&mut world, 2);
 
-    // Each time, it works for long enough for a first transfer.
+    // Each time, node 2 works for long enough for a first transfer.
     for _ in 0..12 {
         world.run(FIT + SOON);
         world.isolate(2);
@@ -174,8 +181,8 @@ fn a_preferred_voter_that_keeps_failing_gets_leadership_less_and_less_often() {
     }
 
     // Each of the two other voters tries once.
-    let returns = count(&world, |it| {
-        matches!(it, Notice::ReturningLeadership { .. })
+    let returns = count(&world, |notice| {
+        matches!(notice, Notice::ReturningLeadership { .. })
     });
     assert!((1..=2).contains(&returns), "{returns}");
     world.run(2 * FIT + SOON);

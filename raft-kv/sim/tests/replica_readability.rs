@@ -1,4 +1,4 @@
-//! When a node answers stale reads: after a start, as a new member, and after its removal.
+//! When a node serves stale reads: after a start, as a new member, and after its removal.
 
 use std::time::Duration;
 
@@ -40,8 +40,8 @@ fn add(world: &mut World, member: MemberId) {
     change(world, ChangeStep::add(member, address, MemberRole::Learner));
 }
 
-/// Sends a stale read after each message, for a long time. Returns the numbers of commands that
-/// the node has shown, without repetitions.
+/// Sends a stale read after each message, for a long time. Returns the numbers of commands that the
+/// reads have returned, without repetitions.
 fn shown(world: &mut World, node: u64) -> Vec<usize> {
     let mut reads = Vec::new();
     for _ in 0..LONG {
@@ -115,7 +115,7 @@ fn a_new_node_shows_nothing_until_it_has_the_state() {
     let new = world.join(4);
     add(&mut world, new);
 
-    // It loses the leader when it has a part of the state.
+    // Node 4 loses the leader when it has a part of the state.
     while world.replica(4).backend().machine.0.is_empty() {
         if !world.deliver_next() {
             world.tick();

@@ -1,4 +1,4 @@
-//! The answers of a replica. Every request gets exactly one truthful answer.
+//! How a replica responds to reads and writes. Every request gets exactly one truthful response.
 
 use std::time::Duration;
 
@@ -71,7 +71,7 @@ fn a_follower_refuses_writes_and_names_the_leader() {
         (leader, format!("host{leader}:1").as_str())
     );
     assert_eq!(world.answer_of(read), Some(&Answer::ReadFailed));
-    // A stale read is answered from the node's own state.
+    // A stale read is served from the node's own state.
     let stale = world.read(follower, Freshness::Stale, 0);
     world.settle();
     assert_eq!(world.answer_of(stale), Some(&Answer::Read(0)));
@@ -103,7 +103,7 @@ fn a_round_applies_only_the_entries_for_which_it_has_time() {
         let replica = world.replica(leader);
         let applied = replica.backend().machine.0.len() - before;
         assert!((1..10).contains(&applied), "{applied} entries in one round");
-        // It takes new requests when it has applied everything.
+        // The leader takes new requests when it has applied everything.
         assert_eq!(replica.takes_requests(), !replica.has_work_left());
         rounds += 1;
     }
@@ -183,7 +183,7 @@ fn an_isolated_leader_reports_unknown_outcomes_and_serves_no_reads() {
     assert!(matches!(world.answer_of(write), Some(Answer::Written(_))));
     world.heal();
     world.run(3 * ELECTION_TICKS);
-    // Its last entries were replaced by those of the new leader.
+    // The old leader's last entries were replaced by those of the new leader.
     for node in world.nodes() {
         assert_eq!(
             world.replica(node).backend().machine.0.len(),
@@ -221,7 +221,7 @@ fn every_node_stops_before_a_command_that_it_cannot_apply() {
             .count(),
         2
     );
-    // It stops again after a restart, because the command is never skipped.
+    // The node stops again after a restart, because the command is never skipped.
     world.start(leader);
     world.run(6 * ELECTION_TICKS);
     assert_eq!(

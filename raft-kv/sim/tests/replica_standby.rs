@@ -6,9 +6,9 @@ use raft_kv_api::Problem;
 use raft_node_replica::wire::MemberContext;
 use raft_node_replica::{Notice, pause_replacements, standbys};
 
-use crate::replica_harness::{ELECTION_TICKS, REPLACE_AFTER_TICKS as T, World};
+use crate::replica_harness::{ELECTION_TICKS, REPLACE_AFTER_TICKS, World};
 
-/// Enough for an election, or for a change and the next pings.
+/// Enough ticks for an election, or for a change and the next pings.
 const SOON: u32 = 3 * ELECTION_TICKS;
 
 /// Starts a cluster in which node 1 leads. The standbys have the next ids after the voters.
@@ -28,7 +28,7 @@ fn cluster(voters: u64, standbys: u64) -> World {
         let add = ChangeStep::add(world.join(node), context.encode(), MemberRole::Learner);
         change(&mut world, vec![add]);
     }
-    world.run(T / 2);
+    world.run(REPLACE_AFTER_TICKS / 2);
     assert_eq!(world.replica(1).ready_standbys(), Some(standbys as usize));
     world
 }
@@ -119,7 +119,7 @@ fn a_dead_voter_and_a_standby_swap_roles_in_one_change() {
     world.crash(3);
     stays(
         &mut world,
-        T - ELECTION_TICKS,
+        REPLACE_AFTER_TICKS - ELECTION_TICKS,
         "node 3 is not replaced yet: it may return",
     );
     becomes(&mut world, SOON, &[1, 2, 4]);
@@ -128,7 +128,7 @@ fn a_dead_voter_and_a_standby_swap_roles_in_one_change() {
     assert_eq!(warnings(&world), 0);
     assert_eq!(world.replica(1).ready_standbys(), Some(0));
     world.start(3);
-    world.run(T);
+    world.run(REPLACE_AFTER_TICKS);
     assert_eq!(world.replica(1).ready_standbys(), Some(1));
     assert_eq!(notes(&world), "");
 }
@@ -138,7 +138,7 @@ fn a_voter_that_returns_in_between_is_not_replaced() {
     let mut world = cluster(3, 1);
     for _ in 0..2 {
         world.crash(3);
-        stays(&mut world, T - SOON, "it may return");
+        stays(&mut world, REPLACE_AFTER_TICKS - SOON, "it may return");
         world.start(3);
         world.run(ELECTION_TICKS);
     }
@@ -148,7 +148,11 @@ fn a_voter_that_returns_in_between_is_not_replaced() {
 fn a_dead_leader_is_replaced_without_further_delay() {
     let mut world = cluster(3, 1);
     world.crash(1);
-    stays(&mut world, T - ELECTION_TICKS, "node 1 is not replaced yet");
+    stays(
+        &mut world,
+        REPLACE_AFTER_TICKS - ELECTION_TICKS,
+        "node 1 is not replaced yet",
+    );
     becomes(&mut world, SOON, &[2, 3, 4]);
 }
 
@@ -156,7 +160,7 @@ fn a_dead_leader_is_replaced_without_further_delay() {
 fn a_voter_that_only_sends_is_replaced() {
     let mut world = cluster(3, 1);
     world.cut.extend([(1, 3), (2, 3)]);
-    becomes(&mut world, T + SOON, &[1, 2, 4]);
+    becomes(&mut world, REPLACE_AFTER_TICKS + SOON, &[1, 2, 4]);
 }
 
 #[test]
@@ -168,7 +172,7 @@ fn an_ordinary_learner_replaces_no_voter() {
         vec![ChangeStep::Context(standby, "host4:1".into())],
     );
     world.crash(3);
-    becomes(&mut world, 2 * T, &[1, 2, 3]);
+    becomes(&mut world, 2 * REPLACE_AFTER_TICKS, &[1, 2, 3]);
 }
 
 /// Known fault F-O18.
@@ -176,10 +180,18 @@ fn an_ordinary_learner_replaces_no_voter() {
 fn a_voter_that_another_one_reaches_is_not_replaced() {
     let mut world = cluster(3, 1);
     disconnect(&mut world, 1, 3);
-    stays(&mut world, 2 * T, "no majority of the voters confirms");
-    // It has to be silent for the whole time, for the other voter too.
+    stays(
+        &mut world,
+        2 * REPLACE_AFTER_TICKS,
+        "no majority of the voters confirms",
+    );
+    // Node 3 has to be silent for the whole time, for the other voter too.
     world.crash(3);
-    stays(&mut world, T - ELECTION_TICKS, "no majority");
+    stays(
+        &mut world,
+        REPLACE_AFTER_TICKS - ELECTION_TICKS,
+        "no majority",
+    );
     becomes(&mut world, SOON, &[1, 2, 4]);
     assert_eq!(warnings(&world), 1);
 }
@@ -191,7 +203,7 @@ fn the_time_in_which_voters_were_suspended_does_not_count() {
     for node in [1, 2, 4] {
         world.suspend(node, std::time::Duration::from_secs(3600));
     }
-    stays(&mut world, T - SOON, "it may return");
+    stays(&mut world, REPLACE_AFTER_TICKS - SOON, "it may return");
     becomes(&mut world, 2 * SOON, &[1, 2, 4]);
 }
 
@@ -199,11 +211,15 @@ fn the_time_in_which_voters_were_suspended_does_not_count() {
 fn a_restarted_voter_confirms_only_what_it_has_seen() {
     let mut world = cluster(3, 1);
     world.crash(3);
-    world.run(T / 2);
+    world.run(REPLACE_AFTER_TICKS / 2);
     restart(&mut world, &[2]);
     // The restart causes an election. With the longer log, the other voter wins it.
     world.write(1, 1);
-    stays(&mut world, T - ELECTION_TICKS, "no majority");
+    stays(
+        &mut world,
+        REPLACE_AFTER_TICKS - ELECTION_TICKS,
+        "no majority",
+    );
     becomes(&mut world, SOON, &[1, 2, 4]);
 }
 
@@ -214,9 +230,13 @@ fn of_five_or_more_voters_only_one_more_may_be_silent() {
     for node in [5, 6, 7] {
         world.crash(node);
     }
-    stays(&mut world, 2 * T, "voter 7 must first answer");
+    stays(
+        &mut world,
+        2 * REPLACE_AFTER_TICKS,
+        "voter 7 must first answer",
+    );
     world.start(5);
-    stays(&mut world, T / 3, "must first answer");
+    stays(&mut world, REPLACE_AFTER_TICKS / 3, "must first answer");
     becomes(&mut world, SOON, &[1, 2, 3, 4, 5, 7, 8]);
 }
 
@@ -225,9 +245,13 @@ fn all_other_voters_must_keep_up() {
     let mut world = cluster(3, 1);
     world.replica_mut(2).storage_full(true);
     world.crash(3);
-    stays(&mut world, 2 * T, "voter 2 must first answer and keep up");
+    stays(
+        &mut world,
+        2 * REPLACE_AFTER_TICKS,
+        "voter 2 must first answer and keep up",
+    );
     world.replica_mut(2).storage_full(false);
-    becomes(&mut world, T / 3 + SOON, &[1, 2, 4]);
+    becomes(&mut world, REPLACE_AFTER_TICKS / 3 + SOON, &[1, 2, 4]);
 }
 
 #[test]
@@ -235,9 +259,13 @@ fn a_majority_must_have_reached_the_standby_for_some_time() {
     let mut world = cluster(3, 1);
     disconnect(&mut world, 2, 4);
     world.crash(3);
-    stays(&mut world, 2 * T, "a standby must first answer a majority");
+    stays(
+        &mut world,
+        2 * REPLACE_AFTER_TICKS,
+        "a standby must first answer a majority",
+    );
     world.heal();
-    stays(&mut world, T / 3, "a standby must first");
+    stays(&mut world, REPLACE_AFTER_TICKS / 3, "a standby must first");
     becomes(&mut world, SOON, &[1, 2, 4]);
 }
 
@@ -247,7 +275,7 @@ fn a_standby_that_lags_is_passed_over() {
     world.without_appends.insert(4);
     world.write(1, 5);
     world.crash(3);
-    becomes(&mut world, T + SOON, &[1, 2, 5]);
+    becomes(&mut world, REPLACE_AFTER_TICKS + SOON, &[1, 2, 5]);
 }
 
 /// Known fault F-O19.
@@ -255,31 +283,43 @@ fn a_standby_that_lags_is_passed_over() {
 fn the_wait_after_a_replacement_survives_new_leaders_and_restarts() {
     let mut world = cluster(3, 2);
     world.crash(3);
-    becomes(&mut world, T + SOON, &[1, 2, 4]);
+    becomes(&mut world, REPLACE_AFTER_TICKS + SOON, &[1, 2, 4]);
     world.crash(1);
-    stays(&mut world, 3 * T / 2, "another voter was replaced recently");
+    stays(
+        &mut world,
+        3 * REPLACE_AFTER_TICKS / 2,
+        "another voter was replaced recently",
+    );
     restart(&mut world, &[2, 4, 5]);
     stays(
         &mut world,
-        5 * T / 2 - SOON,
+        5 * REPLACE_AFTER_TICKS / 2 - SOON,
         "another voter was replaced recently",
     );
     // The wait does not begin again.
-    becomes(&mut world, T + 2 * SOON, &[2, 4, 5]);
+    becomes(&mut world, REPLACE_AFTER_TICKS + 2 * SOON, &[2, 4, 5]);
 }
 
 #[test]
 fn a_pause_survives_new_leaders_and_restarts_and_then_ends() {
     let mut world = cluster(3, 1);
-    pause(&mut world, 4 * T);
+    pause(&mut world, 4 * REPLACE_AFTER_TICKS);
     world.crash(3);
-    stays(&mut world, T + SOON, "replacements are paused");
+    stays(
+        &mut world,
+        REPLACE_AFTER_TICKS + SOON,
+        "replacements are paused",
+    );
     move_leadership(&mut world, 2);
-    stays(&mut world, T + SOON, "replacements are paused");
+    stays(
+        &mut world,
+        REPLACE_AFTER_TICKS + SOON,
+        "replacements are paused",
+    );
     restart(&mut world, &[1, 2, 4]);
     stays(
         &mut world,
-        2 * T - 2 * SOON,
+        2 * REPLACE_AFTER_TICKS - 2 * SOON,
         "replacements are paused for another",
     );
     // The restarted nodes had no leader until their surveys gave up on node 3.
@@ -292,11 +332,15 @@ fn a_pause_can_be_renewed_and_ended() {
     let mut world = cluster(3, 1);
     world.crash(3);
     for _ in 0..4 {
-        pause(&mut world, T / 2);
-        stays(&mut world, T / 2 - 1, "replacements are paused");
+        pause(&mut world, REPLACE_AFTER_TICKS / 2);
+        stays(
+            &mut world,
+            REPLACE_AFTER_TICKS / 2 - 1,
+            "replacements are paused",
+        );
     }
-    pause(&mut world, 100 * T);
-    stays(&mut world, T, "paused for another 119 s");
+    pause(&mut world, 100 * REPLACE_AFTER_TICKS);
+    stays(&mut world, REPLACE_AFTER_TICKS, "paused for another 119 s");
     pause(&mut world, 0);
     becomes(&mut world, ELECTION_TICKS, &[1, 2, 4]);
     assert_eq!(pause_replacements(&status(&world), 0), []);
@@ -310,7 +354,11 @@ fn nothing_is_replaced_while_a_promotion_is_pending() {
     let add = ChangeStep::add(new, "host5:1".into(), MemberRole::Promotable);
     change(&mut world, vec![add]);
     world.crash(3);
-    stays(&mut world, 2 * T, "a promotion is in progress");
+    stays(
+        &mut world,
+        2 * REPLACE_AFTER_TICKS,
+        "a promotion is in progress",
+    );
     change(&mut world, vec![ChangeStep::Remove(new)]);
     becomes(&mut world, SOON, &[1, 2, 4]);
 }
@@ -321,10 +369,14 @@ fn nothing_is_replaced_during_an_upgrade() {
     world.version_max = (1..=4).map(|node| (node, 2)).collect();
     restart(&mut world, &[4]);
     world.crash(3);
-    stays(&mut world, 2 * T, "an upgrade is in progress");
+    stays(
+        &mut world,
+        2 * REPLACE_AFTER_TICKS,
+        "an upgrade is in progress",
+    );
     // The dead voter keeps the cluster version low, but the upgrade is over.
     restart(&mut world, &[1, 2]);
-    becomes(&mut world, T + SOON, &[1, 2, 4]);
+    becomes(&mut world, REPLACE_AFTER_TICKS + SOON, &[1, 2, 4]);
 }
 
 #[test]
@@ -333,12 +385,12 @@ fn a_damaged_voter_counts_as_silent_when_its_repair_makes_no_progress() {
     let last = status(&world).last;
     world.claims.insert(3, LogId::new(1000, last.term.0));
     restart(&mut world, &[3]);
-    for _ in 0..2 * T / ELECTION_TICKS {
+    for _ in 0..2 * REPLACE_AFTER_TICKS / ELECTION_TICKS {
         world.write(1, 1);
         stays(&mut world, ELECTION_TICKS, "");
     }
     assert!(world.replica(3).status().unwrap().claim.is_some());
-    becomes(&mut world, T + 2 * SOON, &[1, 2, 4]);
+    becomes(&mut world, REPLACE_AFTER_TICKS + 2 * SOON, &[1, 2, 4]);
 }
 
 #[test]
@@ -350,7 +402,7 @@ fn a_wiped_voter_rejoins_only_when_it_is_a_standby() {
     world.elect();
     world.run(SOON);
     move_leadership(&mut world, 1);
-    world.run(T / 2);
+    world.run(REPLACE_AFTER_TICKS / 2);
     assert_eq!(world.replica(1).version(), 2);
 
     world.wipe(3);
@@ -361,7 +413,11 @@ fn a_wiped_voter_rejoins_only_when_it_is_a_standby() {
     world
         .replica_mut(1)
         .on_node_without_cluster(new, Boot(1), release);
-    stays(&mut world, T - ELECTION_TICKS, "it may return");
+    stays(
+        &mut world,
+        REPLACE_AFTER_TICKS - ELECTION_TICKS,
+        "it may return",
+    );
     assert!(!status(&world).membership.contains(new));
     becomes(&mut world, 2 * SOON, &[1, 2, 4]);
     assert_eq!(standby_members(&world), [new]);
@@ -385,8 +441,8 @@ fn a_second_node_with_its_id_does_not_displace_a_standby() {
     world
         .replica_mut(1)
         .on_node_without_cluster(second, Boot(1), release);
-    world.run(T / 2);
+    world.run(REPLACE_AFTER_TICKS / 2);
     world.start(4);
-    world.run(2 * T);
+    world.run(2 * REPLACE_AFTER_TICKS);
     assert_eq!(standby_members(&world), [standby]);
 }

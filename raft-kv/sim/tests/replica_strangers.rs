@@ -1,5 +1,6 @@
 //! Messages of nodes that are not members. Such a node has the certificate of a removed member, or
-//! one that no member has ever used. `strangers.rs` of the replica lists what it can cause.
+//! one that no member has ever used. The replica's `peer_filter.rs` lists what such a node can
+//! cause.
 
 use bytes::Bytes;
 use raft_core::*;
@@ -190,8 +191,8 @@ fn request_for_item() -> PeerMessage {
 /// Announces a membership, as a leader does, and asks to form a cluster.
 fn announce(replica: &mut TestReplica, from: MemberId) {
     let to = replica.status().unwrap();
-    let members = [(from, "evil:1"), (to.identity.member, "evil:2")];
-    let members = members.map(|(member, address)| (member, Bytes::from(address)));
+    let members = [(from, "evil:1"), (to.identity.member, "evil:2")]
+        .map(|(member, address)| (member, Bytes::from(address)));
     let membership = Membership::of_voters(members).unwrap();
     let formed = BootstrapMessage::Formed(Formed {
         cluster: to.identity.cluster,
@@ -210,7 +211,8 @@ fn announce(replica: &mut TestReplica, from: MemberId) {
     }
 }
 
-/// Checks that the messages of a stranger change nothing on a node, and that it only gets answers.
+/// Checks that the messages of a non-member change nothing on a node, and that the non-member only
+/// gets responses.
 fn assert_ignores(replica: &mut TestReplica, from: MemberId) {
     let before = replica.status();
     forge(replica, from);
@@ -229,7 +231,7 @@ fn assert_ignores(replica: &mut TestReplica, from: MemberId) {
                 );
                 assert!(is_answer, "{envelope:?}");
             }
-            // It says where the members are.
+            // This response tells the non-member where the members are.
             Action::Send {
                 to,
                 message: PeerMessage::Bootstrap(_),
@@ -253,7 +255,7 @@ fn no_message_of_a_stranger_changes_a_member() {
     world.check();
 }
 
-/// It attacks all the time. The others elect a leader, and keep it.
+/// The non-members send forged messages all the time. The members elect a leader, and keep it.
 #[test]
 fn strangers_prevent_no_election() {
     let mut world = without_node_4(false);
@@ -279,7 +281,7 @@ fn strangers_prevent_no_election() {
     world.check();
 }
 
-/// It still takes the removed node for a member, until it has caught up.
+/// The returning node still takes the removed node for a member, until it has caught up.
 #[test]
 fn a_node_that_was_away_ignores_a_removed_member_once_it_has_caught_up() {
     let mut world = without_node_4(true);
@@ -403,7 +405,7 @@ fn a_node_that_was_away_votes_for_a_candidate_that_was_added_again() {
     world.write(1, 5);
     world.run(LONG);
 
-    // Node 3 misses that node 2 takes the place of node 4.
+    // Node 3 misses that node 2 replaces node 4.
     world.crash(3);
     world.start(2);
     add(&mut world, second);

@@ -98,13 +98,17 @@ fn a_silent_node_holds_the_version_back() {
     assert_eq!(versions(&world), [2, 2, 2]);
 }
 
-/// The node supported the new version before, but is downgraded after the version has risen. F-O1.
+/// The node supported the new version before, but is downgraded after the cluster version was
+/// upgraded. F-O1.
 #[test]
 fn a_downgraded_node_stops_before_the_new_version_until_it_is_upgraded() {
     let mut world = three([2, 2, 2]);
     let leader = leader(&mut world);
-    let other = world.nodes().into_iter().find(|node| *node != leader);
-    let other = other.unwrap();
+    let other = world
+        .nodes()
+        .into_iter()
+        .find(|node| *node != leader)
+        .unwrap();
     restart(&mut world, other, 1);
     assert!(!world.is_up(other), "it goes on");
     let fatal = world.hosts[&other].fatal.as_ref();
@@ -154,8 +158,8 @@ fn a_node_that_does_not_support_the_version_is_not_added() {
     world.check();
 }
 
-/// A leader with the new release raises the version, even if a leader with the old release came
-/// before. The old one never does.
+/// A leader with the new release upgrades the cluster version, even if a leader with the old
+/// release came before. The old one never does.
 #[test]
 fn a_leader_with_the_new_release_raises_the_version() {
     let mut world = three([1, 1, 1]);

@@ -16,7 +16,9 @@ use raft_kv_store::backup::{Backup, BackupState};
 use raft_kv_store::{Settings, StoreSessions, with_sessions};
 use raft_log::{Options, peek_identity_with};
 use raft_log_sim::{Keep, SimDisk};
-use raft_node_disk::{DirectoryError, LoadedState, load_state, open_with, restore_with};
+use raft_node_disk::{
+    DirectoryError, LoadedState, RestoreParams, load_state, open_with, restore_with,
+};
 use raft_node_machine::wire::{RestoredState, SnapshotFile, SnapshotHead, cluster_id};
 use raft_node_replica::bootstrap::NodeAddresses;
 use raft_node_replica::ticks::TICK;
@@ -87,16 +89,15 @@ fn backup() -> Backup {
 }
 
 fn restore_backup(disk: &SimDisk, incarnation: u64) -> Result<RestoredState, String> {
-    let restored = restore_with(
-        disk,
-        dir(),
-        (1, Incarnation(incarnation)),
-        options(),
-        backup(),
-        &initial_members(),
-        JUMP,
-    );
-    restored
+    let params = RestoreParams {
+        node_id: 1,
+        incarnation: Incarnation(incarnation),
+        log_options: options(),
+        initial_members: &initial_members(),
+        predecessors: None,
+        jump: JUMP,
+    };
+    restore_with(disk, dir(), backup(), params)
         .map(|restored| restored.state)
         .map_err(|error| error.to_string())
 }

@@ -39,8 +39,9 @@ fn good(report: &Report) {
     assert!(report.acknowledged >= 200, "seed {seed} did too little");
 }
 
-/// In the first run, a client stayed at a removed node that had refused to end its watches. In the
-/// second, the check L1 counted a planned leadership transfer as an election without a cause.
+/// In the first run, a client stayed at a removed node that had rejected its requests to end
+/// watches. In the second, the check L1 counted a planned leadership transfer as an election
+/// without a cause.
 #[test]
 #[ignore = "slow; use cargo xtask test"]
 fn orchestrated_runs_that_once_failed_pass() {
@@ -116,12 +117,12 @@ fn other_faults_stay_the_same_when_a_class_is_left_out() {
     assert_eq!(came(&some), with);
 }
 
-/// A state machine with a deliberate bug.
+/// A state machine with an optional planted bug.
 #[derive(Default)]
 struct Sum {
     total: u64,
     bug: Bug,
-    /// The first entry that the process applied. This is not part of the state, but one of the bugs
+    /// A number that differs between processes. It is not part of the state, but one of the bugs
     /// uses it.
     lives: u64,
 }
@@ -132,7 +133,7 @@ enum Bug {
     None,
     /// The result depends on the process.
     NotDeterministic,
-    /// The answer is the previous sum.
+    /// Some replies are the previous sum.
     OldAnswer,
 }
 

@@ -1,7 +1,7 @@
 //! Disaster recovery with backup files.
 //!
 //! [`recover()`] creates a backup from the directories of stopped nodes. [`restore()`] creates the
-//! data directories of a new cluster from a backup, unless it is damaged.
+//! data directories of a new cluster from a backup, unless the backup is corrupt.
 
 #[cfg(feature = "etcd")]
 pub mod etcd;

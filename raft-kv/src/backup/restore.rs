@@ -7,7 +7,8 @@ use raft_core::{ClusterId, Incarnation, NodeId};
 use raft_kv_store::backup::{Backup, BackupError, JumpTooFar, Summary};
 use raft_log::OsFiles;
 use raft_node_disk::{
-    DirectoryError, NotRestored, Predecessors, draw_incarnation, log_options, restore_successor,
+    DirectoryError, NotRestored, Predecessors, RestoreParams, draw_incarnation, log_options,
+    restore_with,
 };
 use raft_node_machine::creation_time;
 use raft_node_replica::addresses;
@@ -27,14 +28,14 @@ pub struct RestoreOptions {
     /// The addresses of all members of the new cluster, including this node. They must be the same
     /// for every node.
     pub cluster: BTreeMap<u64, String>,
-    /// The least increase of the revision, for machines whose clocks are wrong. It must be the same
-    /// for every node. With none, only the clock decides.
+    /// The minimum increase of the revision, for machines whose clocks are wrong. It must be the
+    /// same for every node. If None, the new revision is derived from the clock alone.
     ///
     /// Use 10¹⁴ for a backup that is older than a restore by release 0.1.0. From that revision on,
     /// the clock counts as it did in that release.
     pub revision_jump: Option<u64>,
-    /// Whether to open access if it was closed, so that the data can be read without certificates.
-    /// It must be the same for every node.
+    /// Whether to disable authentication in the new cluster, so that the data can be read without
+    /// certificates. It must be the same for every node.
     pub open_access: bool,
     /// The clusters that the new one replaces for good: the cluster of the backup, and any that
     /// were restored from it before. Their nodes halt when they meet this node over TLS, and keep
@@ -43,7 +44,8 @@ pub struct RestoreOptions {
 }
 
 impl RestoreOptions {
-    /// Restores a backup for node `id` in a new cluster of these nodes. Access stays as it was.
+    /// The options to restore a backup for node `id` in a new cluster of these nodes.
+    /// Authentication stays enabled or disabled, as in the backup.
     #[must_use]
     pub fn new(
         backup: impl Into<PathBuf>,
@@ -68,16 +70,17 @@ impl RestoreOptions {
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct Restored {
-    /// The backup.
+    /// The summary of the backup that was restored.
     pub backup: Summary,
     /// The index of the first log entry of the new cluster.
     pub first_index: u64,
     /// The initial revision of a store, by the clock of this node. The cluster takes the median of
     /// its members. None for another state machine.
     pub revision: Option<u64>,
-    /// Whether the revision is the time. If not, a later restore needs a larger `revision_jump`.
+    /// Whether the new revision was derived from the clock. If not, a later restore needs a larger
+    /// `revision_jump`.
     pub is_from_clock: bool,
-    /// Whether access is closed, so that the nodes need TLS.
+    /// Whether authentication is enabled, so that the nodes need TLS.
     pub is_closed: bool,
     /// The incarnation of the new data directory.
     pub incarnation: Incarnation,
@@ -96,7 +99,7 @@ pub enum RestoreError {
     /// An id or an address is not valid.
     #[error(transparent)]
     Config(#[from] NodeConfigError),
-    /// The increase of the revision is not possible.
+    /// The requested increase of the revision is 0 or too large.
     #[error(transparent)]
     Jump(#[from] JumpTooFar),
     /// The clock cannot provide a new revision, and there is no `revision_jump`.
@@ -166,7 +169,8 @@ pub fn restore(options: &RestoreOptions) -> Result<Restored, RestoreError> {
     let members = addresses(&backup.head.snapshot.membership);
     let predecessors = predecessors(options, backup.head.cluster, members)?;
 
-    // Opening access changes the hash, which the operator compares with that of the file.
+    // Take the summary first. Disabling authentication changes the state hash, which the operator
+    // compares with the file's hash.
     let summary = backup.summary();
     if options.open_access {
         backup.state.open_access();
@@ -185,15 +189,15 @@ pub fn restore(options: &RestoreOptions) -> Result<Restored, RestoreError> {
         return Err(RestoreError::Clock { revision });
     }
 
-    let restored = restore_successor(
-        &OsFiles,
-        &options.data_dir,
-        (options.id, incarnation),
-        log_options(config.segment_bytes),
-        backup,
-        (&initial_members, predecessors.as_ref()),
-        options.revision_jump.unwrap_or(1),
-    )?;
+    let params = RestoreParams {
+        node_id: options.id,
+        incarnation,
+        log_options: log_options(config.segment_bytes),
+        initial_members: &initial_members,
+        predecessors: predecessors.as_ref(),
+        jump: options.revision_jump.unwrap_or(1),
+    };
+    let restored = restore_with(&OsFiles, &options.data_dir, backup, params)?;
 
     Ok(Restored {
         backup: summary,
@@ -207,7 +211,8 @@ pub fn restore(options: &RestoreOptions) -> Result<Restored, RestoreError> {
     })
 }
 
-/// What the new cluster retires, if anything. `cluster` and `nodes` come from the backup.
+/// The old clusters that the new cluster retires, if any. `cluster` and `nodes` come from the
+/// backup.
 fn predecessors(
     options: &RestoreOptions,
     cluster: ClusterId,

@@ -1,4 +1,4 @@
-//! Connections of etcd's clients.
+//! Serves the HTTP/1 and HTTP/2 connections of etcd clients on the node's port.
 
 #[cfg(test)]
 mod stranger_tests;
@@ -36,31 +36,32 @@ use tokio::sync::watch;
 use tokio::time::timeout;
 use tracing::{debug, info};
 
-/// How long a connection may be unused, and how long a client may take for the head of a request.
-/// Clients keep connections open between requests; Patroni for 10 s.
+/// How long a connection may be idle, and how long a client may take to send a request head.
+/// Clients keep connections open between requests; Patroni does so for 10 s.
 const IDLE_MAX: Duration = Duration::from_secs(60);
-/// Limit on the requests of one connection at the same time. Further ones wait.
+/// The maximum number of concurrent HTTP/2 streams on one connection. Further requests wait.
 const STREAMS_MAX: u32 = 1_000;
-/// A connection ends after this number of requests without a proof of who sends them. So strangers
-/// have to make many connections, which take them more time than a node. Health checkers connect
-/// again.
+/// A connection is closed after this many unauthenticated requests. An unauthenticated flood then
+/// needs many connections, which cost the client more time than the node. Health checkers
+/// reconnect.
 const UNPROVEN_MAX: usize = 32;
 /// A connection ends when its client has vanished, or takes no data, for this time. Otherwise, a
 /// watch without events would stay open.
 const SILENCE_MAX: Duration = Duration::from_secs(60);
-/// What a client may send before it hears from the node, in bytes. The largest request needs only
-/// one round trip. The node reads all that arrives, so nothing stays in this window.
+/// The HTTP/2 flow control window, in bytes. The largest request fits, and so needs only one round
+/// trip. The node reads all data as it arrives, so none stays buffered in the window.
 const WINDOW_BYTES: u32 = 4 << 20;
-/// A stream makes its next message when fewer bytes of it wait for the socket.
+/// The send buffer of an HTTP/2 stream. The stream produces its next message only when fewer bytes
+/// than this wait for the socket.
 const UNSENT_BYTES_MAX: usize = 32 << 10;
-/// The most requests of a user that are on their way to the leader. The rest of the 4,096 that a
-/// node allows is for the requests that it answers alone.
+/// The maximum number of one user's requests in flight to the leader. The rest of the 4,096 that a
+/// node allows is for the requests that it serves locally.
 const IN_FLIGHT_MAX: usize = 3000;
 
-/// Makes a client for these endpoints, or none if that is not possible.
+/// Creates a library client for the given endpoints. Returns None if that fails.
 type Connect = dyn Fn(Vec<String>, Options) -> Option<Client> + Send + Sync;
 
-/// The etcd API of a node.
+/// The HTTP handler that serves the etcd API of a node.
 pub(crate) struct Etcd {
     node: u64,
     /// The addresses of the cluster, with this node first.
@@ -72,7 +73,7 @@ pub(crate) struct Etcd {
     view: watch::Receiver<ClusterView>,
     draining: watch::Sender<bool>,
     budgets: EtcdBudgets,
-    /// Made for the first request, because it needs a runtime.
+    /// The front end is created on the first request, because it needs a tokio runtime.
     front_end: OnceLock<Option<Arc<FrontEnd>>>,
     connections: Arc<Groups>,
     progress_interval: Duration,
@@ -80,7 +81,7 @@ pub(crate) struct Etcd {
 }
 
 impl Etcd {
-    /// The etcd API of a running node.
+    /// Creates the etcd API handler for the HTTP port of a running node.
     pub(crate) fn of(port: &HttpPort<KvService>, progress_interval: Duration) -> Self {
         let config = &port.config;
         // This node comes first, because it is reached without a socket.
@@ -150,8 +151,8 @@ impl Etcd {
         let users = handshake.clone();
         let starting = handshake.clone();
 
-        // Functions, because the answers change while the node runs, and the etcd API does not know
-        // the types of the node.
+        // Pass callbacks, because their results change while the node runs, and the etcd crate does
+        // not know the node's types.
         Login {
             knows_host: Box::new(move |target, headers| {
                 if hosts.knows(target, headers) {
@@ -186,17 +187,17 @@ impl Etcd {
     }
 }
 
-/// The options of a client that speaks for all connections of a user.
+/// The options of the library client that all connections of one user share.
 fn client_options() -> Options {
     let mut options = Options::default();
-    // The budgets limit these, for each connection.
+    // The memory budgets already limit the requests of each connection.
     options.machine.requests_max = 1 << 20;
     options.machine.in_flight_max = IN_FLIGHT_MAX;
     options.machine.session_window = IN_FLIGHT_MAX as u64;
     options
 }
 
-/// Whether the node knows a leader, until it stops.
+/// Returns a channel that tracks whether the node knows a leader, until the node stops.
 fn knows_leader(mut view: watch::Receiver<ClusterView>) -> watch::Receiver<bool> {
     let (sender, knows_leader) = watch::channel(view.borrow_and_update().leader.is_some());
     tokio::spawn(async move {
@@ -209,7 +210,7 @@ fn knows_leader(mut view: watch::Receiver<ClusterView>) -> watch::Receiver<bool>
 
 impl Handler for Etcd {
     fn takes(&self, start: &[u8]) -> bool {
-        // The first one is HTTP/2, which gRPC uses.
+        // `PRI ` starts the connection preface of HTTP/2, which gRPC uses.
         let firsts = [&b"PRI "[..], b"POST /v3", b"GET /version"];
         firsts.iter().any(|first| start.starts_with(first))
     }
@@ -245,7 +246,7 @@ impl Handler for Etcd {
     }
 }
 
-/// Answers any request.
+/// Routes an HTTP request to the etcd API or to the node's other pages, and returns the response.
 fn answer(
     etcd: &Etcd,
     site: &Arc<Site>,
@@ -258,7 +259,7 @@ fn answer(
             let answer = front_end.answer(request, client);
             answer.map(|answer| answer.map(Either::Right)).left_future()
         }
-        // In a box, or every etcd request would need the memory for a page.
+        // Box the page's future. Otherwise, the future of every etcd request would be as large.
         front_end => {
             let page = page(front_end, site.clone(), client.clone(), request, has_slot);
             let page = Box::pin(page).map(|page| page.map(Either::Left));
@@ -267,7 +268,7 @@ fn answer(
     }
 }
 
-/// Answers a request that is not for the etcd API.
+/// Serves a request that is not for the etcd API: a health check, the metrics or the web UI.
 async fn page(
     front_end: Option<Arc<FrontEnd>>,
     site: Arc<Site>,
@@ -275,13 +276,14 @@ async fn page(
     mut request: Request<Incoming>,
     has_slot: bool,
 ) -> HttpResponse {
-    // These requests take memory too, because HTTP/2 lets one connection send many at once.
+    // Reserve memory for a page request too, because HTTP/2 lets one connection send many at once.
     let Some(_memory) = client.open_request() else {
         let why = "this connection has too many open requests";
         return text(StatusCode::SERVICE_UNAVAILABLE, why);
     };
 
-    // A request with a body is refused. Its data must not wait until a password is checked.
+    // The site rejects a request with a body. Skip its password check, during which the body would
+    // stay buffered.
     let needs_user = !is_about_health(request.uri().path()) && request.body().is_end_stream();
     if let Some(front_end) = front_end.filter(|_| needs_user) {
         front_end
@@ -291,7 +293,7 @@ async fn page(
     site.answer(&request, &client.security, has_slot).await
 }
 
-/// What the requests of a connection have in common.
+/// Creates the state that all requests of one connection share.
 fn client_of(
     etcd: &Etcd,
     connection: &mut Connection,
@@ -302,13 +304,14 @@ fn client_of(
     let security = connection.security.clone();
     let mut client = ClientConnection::new(security, closing, is_proven, group, &etcd.budgets);
 
-    // Addresses take turns with their passwords.
+    // Password checks are queued fairly by IP address.
     let remote = connection.stream.get_mut().socket().remote();
     client.remote = remote.map(|remote| remote.ip());
     Arc::new(client)
 }
 
-/// Waits until a connection should end, because it may not be secure any more.
+/// Waits until a connection must be closed because its TLS state is outdated, or because it has no
+/// TLS and authentication was enabled.
 async fn outdated(node: &NodeSecurity, security: &Security) {
     if security.tls {
         node.client_outdated(security).await;
@@ -318,8 +321,8 @@ async fn outdated(node: &NodeSecurity, security: &Security) {
     }
 }
 
-/// Serves one connection of an etcd client until either side ends it. `is_proven` tells whether the
-/// client has proven who it is, and is updated.
+/// Serves one connection of an etcd client until either side ends it. `is_authenticated` is set
+/// once the client has authenticated.
 async fn serve(
     etcd: Arc<Etcd>,
     site: Arc<Site>,
@@ -359,7 +362,7 @@ async fn serve(
     tokio::pin!(connection);
 
     tokio::select! {
-        // An error only concerns this client.
+        // Ignore a connection error, because it only affects this client.
         () = batches.serve(connection.as_mut()) => return,
         _ = closing.changed() => {}
         () = outdated(site.security(), &client.security) => {}
@@ -378,23 +381,23 @@ async fn serve(
     }
 }
 
-/// The limits of a connection, in both versions of HTTP.
+/// Creates hyper's connection builder, with the limits for HTTP/1 and HTTP/2.
 fn builder(executor: Arrivals) -> auto::Builder<Arrivals> {
     let mut builder = auto::Builder::new(executor);
     builder
         .http1()
         .timer(TokioTimer::new())
-        // Some clients compare the names of headers with upper and lower case.
+        // Some clients compare header names case-sensitively.
         .title_case_headers(true)
         .header_read_timeout(IDLE_MAX);
     builder
         .http2()
         .timer(TokioTimer::new())
-        // No client of gRPC reads it.
+        // No gRPC client reads the `Date` header.
         .auto_date_header(false)
         .max_concurrent_streams(STREAMS_MAX)
         .max_header_list_size(HEAD_BYTES_MAX as u32)
-        // After a short pause of this process, many requests may have reached their time limit.
+        // After a short pause of this process, clients may have reset many streams that timed out.
         .max_pending_accept_reset_streams(STREAMS_MAX as usize)
         .max_send_buf_size(UNSENT_BYTES_MAX)
         .initial_stream_window_size(WINDOW_BYTES)

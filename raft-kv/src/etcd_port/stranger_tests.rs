@@ -1,5 +1,5 @@
-//! The promise of `SECURITY.md` about clients with TLS that have neither a certificate nor a token:
-//! they cannot use unbounded memory, and not the time of the node's loop.
+//! Tests the guarantee of `SECURITY.md` about TLS clients that have neither a certificate nor a
+//! token: they can use neither unbounded memory nor the node loop's time.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -43,12 +43,12 @@ fn user(name: &str) -> Security {
     }
 }
 
-/// An HTTP server without a node's loop.
+/// The HTTP server of a node, with a stub in place of the node loop.
 struct Server {
     address: String,
-    /// New connections count as secured like this.
+    /// The TLS state and client certificate that the server attributes to new connections.
     security: watch::Sender<Security>,
-    /// The questions to the node's loop.
+    /// The number of requests that have reached the stub of the node loop.
     questions: Arc<AtomicUsize>,
     _home: tempfile::TempDir,
 }
@@ -147,7 +147,7 @@ impl Server {
         }
     }
 
-    /// Opens a connection of a user.
+    /// Opens an authenticated connection of the user `web`, and checks that it is served.
     async fn bystander(&self) -> TcpStream {
         let of_others = self.security.send_replace(user("web"));
         let mut stream = TcpStream::connect(&self.address).await.unwrap();
@@ -169,18 +169,18 @@ async fn assert_is_served(stream: &mut TcpStream) {
     assert!(response.starts_with(b"HTTP/1.1 200"));
 }
 
-/// A frame of HTTP/2.
+/// Encodes an HTTP/2 frame.
 fn frame(kind: u8, flags: u8, stream: u32, body: &[u8]) -> Vec<u8> {
     let length = u32::try_from(body.len()).unwrap().to_be_bytes();
     let head = [&length[1..], &[kind, flags], &stream.to_be_bytes()].concat();
     [&head, body].concat()
 }
 
-/// Opens a connection, and sends this number of requests without a pause. Returns the number of
-/// answers.
+/// Opens an HTTP/2 connection, and sends `requests` requests without waiting. Returns the number of
+/// responses.
 async fn flood(address: String, path: &str, requests: u32) -> usize {
     let path = [&[u8::try_from(path.len()).unwrap()], path.as_bytes()].concat();
-    // GET and https are entries of the static table.
+    // `GET` and `https` are entries of HPACK's static table.
     let head = [
         &b"\x82\x87\x00\x05:path"[..],
         &path,
@@ -193,7 +193,7 @@ async fn flood(address: String, path: &str, requests: u32) -> usize {
         bytes.extend(frame(1, 5, 2 * request + 1, &head));
     }
     let (mut reading, mut writing) = TcpStream::connect(address).await.unwrap().into_split();
-    // The node may end the connection before.
+    // The node may close the connection before all requests are sent.
     let sending = tokio::spawn(async move {
         let _ = writing.write_all(&bytes).await;
         writing
@@ -227,11 +227,11 @@ async fn a_flood_of_strangers_costs_little() {
         assert_is_served(&mut bystander).await;
     }
     while let Some(answers) = floods.join_next().await {
-        // What arrives in the same turn as the last allowed request is answered, too.
+        // Requests that arrive in the same socket read as the last allowed one get responses, too.
         let answers = answers.unwrap();
         assert!(answers <= 100, "{answers} answers");
     }
-    // Three kinds of questions are possible. Each is asked again after a tenth of a second.
+    // The node loop gets three kinds of requests, each at most once in 100 ms.
     let periods = started.elapsed().as_millis() / 100 + 1;
     let questions = server.questions.load(Ordering::Relaxed);
     assert!(questions as u128 <= 3 * periods, "{questions} questions");
@@ -243,7 +243,7 @@ async fn only_the_newest_connections_of_strangers_stay_open() {
     let mut oldest = server.bystander().await;
     let mut open = JoinSet::new();
     for _ in 0..REPLACEABLE_MIN + 20 {
-        // The answer says that the node serves the connection.
+        // The first byte from the node shows that it serves the connection.
         let mut stream = TcpStream::connect(&server.address).await.unwrap();
         let start = [
             &b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"[..],
@@ -255,7 +255,10 @@ async fn only_the_newest_connections_of_strangers_stay_open() {
     }
     for _ in 0..20 {
         let ended = timeout(WAIT_TIMEOUT, open.join_next()).await;
-        ended.expect("an end in time").unwrap().unwrap();
+        ended
+            .expect("the node closes the oldest connections")
+            .unwrap()
+            .unwrap();
     }
 
     assert_is_served(&mut oldest).await;
@@ -275,7 +278,7 @@ async fn the_messages_of_a_refused_request_are_not_read() {
         (stranger(), "", "400"),
         (stranger(), token, "401"),
         (user("removed"), "", "403"),
-        // The node asks for the messages.
+        // With `100 Continue`, the node asks for the request body.
         (user("web"), "", "100"),
     ] {
         let server = Server::start(security).await;
@@ -287,7 +290,7 @@ async fn the_messages_of_a_refused_request_are_not_read() {
         stream.write_all(head.as_bytes()).await.unwrap();
         let mut answer = [0; 12];
         let arrival = timeout(WAIT_TIMEOUT, stream.read_exact(&mut answer)).await;
-        arrival.expect("an answer in time").unwrap();
+        arrival.expect("the node responds in time").unwrap();
         assert_eq!(
             str::from_utf8(&answer),
             Ok(&*format!("HTTP/1.1 {expected}"))

@@ -1,4 +1,4 @@
-//! The first keys within a folder, with the starts of their values.
+//! The web UI's details pane for a folder: its first keys, with previews of their values.
 
 use bytes::Bytes;
 use raft_kv_api::KeyValue;
@@ -8,12 +8,12 @@ use super::reader::{Reader, Span};
 use super::view::View;
 use super::{Error, show, tree};
 
-/// The most keys that are shown.
+/// The maximum number of keys in the table of a folder.
 const KEYS_MAX: usize = 15;
-/// No further values are read after this many bytes.
+/// The table of a folder reads no further values once it has read this many bytes.
 const READ_BYTES_MAX: usize = 1 << 20;
 
-/// Draws a folder, starting with the key `from`.
+/// Renders the key count and the table of a folder, starting at the key `from`.
 pub(super) async fn draw(reader: &Reader, folder: &Bytes, from: &Bytes) -> Result<String, Error> {
     let heading = tree::heading(folder);
     let span = Span::of_prefix(folder);

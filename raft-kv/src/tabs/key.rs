@@ -1,4 +1,4 @@
-//! The value of a key, and its history.
+//! The web UI's details pane for a key: its value, metadata and version history.
 //!
 //! Each version names the revision that wrote it, and the state right before that has the previous
 //! version. So the history needs one read for each row, however long it is. It ends where the key
@@ -10,10 +10,10 @@ use super::reader::Reader;
 use super::view::{Version, View};
 use super::{Error, show, tree};
 
-/// The most versions in the list.
+/// The maximum number of versions on one page of a key's history.
 const VERSIONS_MAX: usize = 10;
 
-/// Draws a key.
+/// Renders the value, metadata and history of a key.
 pub(super) async fn draw(reader: &Reader, version: &Version) -> Result<String, Error> {
     let key = &version.key;
     let heading = tree::heading(key);
@@ -67,7 +67,8 @@ fn facts(kv: &KeyValue) -> String {
     )
 }
 
-/// Draws the versions, newest first. `shown` is the revision that wrote the value on the page.
+/// Renders the history table of a key, newest version first. `shown_revision` is the revision that
+/// wrote the value on the page.
 async fn history(
     reader: &Reader,
     version: &Version,
@@ -151,7 +152,8 @@ fn row(
     shown: Option<Revision>,
 ) -> String {
     let revision = kv.mod_revision;
-    // The revision that wrote the value may be compacted.
+    // Link to the revision that was read, because the revision that wrote the value may be
+    // compacted.
     let target = View::Key(Version {
         revision: read_at,
         ..version.clone()

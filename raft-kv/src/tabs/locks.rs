@@ -1,4 +1,4 @@
-//! Locks and elections, with their holders and queues.
+//! The web UI's tab for locks and elections, with their holders and waiters.
 //!
 //! The store has no list of locks. A key `NAME/LEASE` that is bound to that lease belongs to the
 //! lock `NAME`, see [`lock_queue`]. A scan finds these keys. The list of leases would be shorter,
@@ -16,12 +16,12 @@ use super::reader::Reader;
 use super::view::View;
 use super::{Error, search, show};
 
-/// The most locks in the list.
+/// The maximum number of locks on one page.
 const LOCKS_MAX: usize = 25;
 /// The most waiting clients that are shown of each lock.
 const WAITERS_MAX: usize = 5;
 
-/// Draws the locks, starting with the key `from`.
+/// Renders the table of locks, starting at the key `from`.
 pub(super) async fn draw(reader: &Reader, from: &Bytes) -> Result<String, Error> {
     let mut names = BTreeSet::new();
     let visit = |kv: &KeyValue| {
@@ -66,7 +66,7 @@ pub(super) async fn draw(reader: &Reader, from: &Bytes) -> Result<String, Error>
     Ok(format!("<h2>{found}{scope}</h2>{list}{pager}"))
 }
 
-/// The rows of a lock: its holders, then the clients that wait, in the order of their turns.
+/// Renders the table rows of a lock: its holders, then its waiters in queue order.
 async fn lock(reader: &Reader, name: &[u8]) -> Result<String, Error> {
     let front = |limit| reader.query(lock_queue::front_query(name, limit + WAITERS_MAX));
     let mut queue = front(1).await?;
@@ -109,7 +109,7 @@ async fn lock(reader: &Reader, name: &[u8]) -> Result<String, Error> {
     Ok(rows)
 }
 
-/// The cells about the key of a client.
+/// Renders the lease, value and fencing token of a lock's holder or waiter as table cells.
 fn client(kv: &KeyValue) -> String {
     let lease = match kv.lease {
         0 => "none".to_owned(),

@@ -1,13 +1,13 @@
-//! The tabs of the status page that show the data: keys, and locks.
+//! The web UI's tabs that show the store's data: keys and locks.
 //!
-//! They are a client of their node like any other, and act for the visitor. So the store checks
-//! each read. They only read, and only from this node.
+//! The tabs are an ordinary client of their node, and act as the visitor, so the store checks the
+//! permissions of each read. They never write, and read only from this node.
 //!
-//! Each request does a bounded amount of work, and links to the rest. All HTML is made here, so the
-//! tabs work without JavaScript. Every key and every value goes through [`show`].
+//! Each request does a bounded amount of work, and links to the next page. All HTML is rendered on
+//! the server, so the tabs work without JavaScript. [`render`] escapes every key and every value.
 //!
-//! [`view`] parses and writes addresses, [`reader`] reads, and [`turns`] limits the load. The other
-//! modules each draw one part.
+//! [`view_url`] parses and formats URLs, [`store_reader`] reads keys, and [`concurrency_limit`]
+//! limits the load. The other modules each render one part of a page.
 
 mod folder;
 mod key;
@@ -42,10 +42,10 @@ const LOCKS: Tab = Tab {
     name: "Locks",
 };
 
-/// How long a request may take, including the wait for its turn.
+/// The timeout of a tab request, including the wait for a permit of the [`RenderLimiter`].
 const TIME_MAX: Duration = Duration::from_secs(10);
 
-/// The site of a node of the store.
+/// Creates the HTTP site of a store node: the standard pages, and the tabs for keys and locks.
 pub(crate) fn site(port: &HttpPort<KvService>) -> Site {
     let tabs = DataTabs {
         node: port.config.id,
@@ -84,7 +84,7 @@ impl Error {
         }
     }
 
-    /// A tab with only this error, and with the text in the search field.
+    /// Renders a tab that shows only this error. The search field keeps `search_text`.
     fn content(&self, searched: &str) -> TabContent {
         TabContent {
             status: self.status(),
@@ -98,6 +98,7 @@ impl Error {
     }
 }
 
+/// The web UI's tabs for keys and locks.
 struct DataTabs {
     node: u64,
     connect: Box<Connect>,
@@ -145,7 +146,7 @@ impl DataTabs {
         let _turn = self.turns.wait(&visitor.user).await;
         let reader = (self.connect)(visitor, deadline)?;
 
-        // First, so that the page shows at least this revision.
+        // Read the revision first, so that the data on the page is at least that new.
         let revision = reader.revision().await?;
         let body = body(&reader, view).await?;
         let status = reader.status().await;
@@ -155,7 +156,8 @@ impl DataTabs {
         Ok(layout(view.searched(), &usage, &body, &source))
     }
 
-    /// Says whose state the page shows, and warns if that may be old.
+    /// Renders the footer, which names the node and the revision that were read. It warns if the
+    /// node has no leader, because the data may then be stale.
     fn source(&self, revision: u64, status: Option<&NodeStatus>) -> String {
         let node = self.node;
         let source = format!("Read from node {node} at revision {revision}.");
@@ -167,6 +169,7 @@ impl DataTabs {
     }
 }
 
+/// Renders the main area of a tab: search results, locks, or the key tree with a details pane.
 async fn body(reader: &Reader, view: &View) -> Result<String, Error> {
     let (tree, details) = match view {
         View::Search { text, from } => return search::draw(reader, text, from).await,
@@ -196,7 +199,8 @@ async fn body(reader: &Reader, view: &View) -> Result<String, Error> {
     ))
 }
 
-/// The elements are the same for all contents. So an update keeps what the visitor is typing.
+/// Renders the frame of a tab. Every view has the same outer elements, so that a live update keeps
+/// the text that the visitor is typing.
 fn layout(searched: &str, usage: &str, body: &str, source: &str) -> String {
     let action = KEYS.path;
     let searched = text(searched);
@@ -207,9 +211,11 @@ fn layout(searched: &str, usage: &str, body: &str, source: &str) -> String {
     )
 }
 
-/// How full the store is. Empty if the node hides the sizes from the visitor.
+/// Renders the key and lease counts, and the use of the storage quota. Empty if the node hides the
+/// sizes from the visitor.
 fn usage(status: &NodeStatus) -> String {
-    // A node hides the sizes by reporting zeros. Its log alone takes more than that.
+    // A node hides the sizes by reporting zeros. Its real disk usage is never 0, because it has a
+    // log.
     if status.disk_bytes == 0 {
         return String::new();
     }

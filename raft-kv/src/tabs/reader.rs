@@ -1,7 +1,7 @@
-//! Reads from this node for a visitor.
+//! Reads keys from the local node with the permissions of a web UI visitor.
 //!
-//! The store refuses to read a range unless the user may read all of it. So a reader asks only for
-//! the parts that the visitor's grants cover. The store still checks each of these reads.
+//! The store rejects a range read unless the user may read the whole range. So a reader asks only
+//! for the parts that the visitor's grants cover. The store still checks each of these reads.
 
 use std::ops::ControlFlow;
 use std::time::Duration;
@@ -26,13 +26,14 @@ const SCAN_KEYS_MAX: u64 = 10_000;
 /// million keys of 32 bytes.
 const SCAN_READS_MAX: usize = 250;
 const SCAN_BYTES_MAX: usize = 32 << 20;
-/// A busy node ends a scan earlier. So it shows a part, and does not miss the request's deadline.
+/// The time limit of a scan. A busy node then shows partial results instead of missing the
+/// request's deadline.
 const SCAN_TIME_MAX: Duration = Duration::from_secs(2);
 
-/// Makes a reader whose reads end at a deadline.
+/// Creates a [`Reader`] for a visitor, whose reads time out at the given deadline.
 pub(super) type Connect = dyn Fn(Visitor, Instant) -> Result<Reader, Error> + Send + Sync;
 
-/// The function that makes readers for this node.
+/// Returns the function that creates a [`Reader`] of this node for each request.
 pub(super) fn connector(port: &HttpPort<KvService>) -> Box<Connect> {
     let clients = port.clients.clone();
     Box::new(move |visitor, deadline| {
@@ -48,8 +49,8 @@ pub(super) fn connector(port: &HttpPort<KvService>) -> Box<Connect> {
         options.machine.user = visitor.user.clone().into();
         options.token = visitor.token;
         let node = clients.local_node(&options);
-        let client = raw::in_process(node, clients.transport(), [&clients.address], options);
-        let client = client.map_err(|error| Error::Unavailable(error.to_string()))?;
+        let client = raw::in_process(node, clients.transport(), [&clients.address], options)
+            .map_err(|error| Error::Unavailable(error.to_string()))?;
 
         Ok(Reader {
             client: client.until(deadline),
@@ -59,10 +60,10 @@ pub(super) fn connector(port: &HttpPort<KvService>) -> Box<Connect> {
     })
 }
 
-/// The keys that a user's grants allow to read, in the order of their starts. They may overlap.
+/// The key ranges that a user's grants allow to read, sorted by their first keys. They may overlap.
 ///
-/// Grants count even while access is open. Otherwise, a visit would keep `access close` from
-/// succeeding, because it would read keys that the user may not read afterwards.
+/// Grants apply even while authentication is disabled. Otherwise, a visit would read keys that the
+/// user may not read afterwards, and would keep `raft-cli access close` from succeeding.
 fn readable(rules: &Rules, name: &str) -> Vec<Span> {
     let all = vec![Span::of_prefix(&Bytes::new())];
     if rules.is_admin(name.as_bytes()) {
@@ -84,8 +85,8 @@ fn readable(rules: &Rules, name: &str) -> Vec<Span> {
     spans
 }
 
-/// The keys from the first (inclusive) to the second (exclusive). Without a second, to the last
-/// key.
+/// The key range from `from` (inclusive) to `to` (exclusive). If `to` is None, it has no upper
+/// bound.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Span {
     pub(super) from: Bytes,
@@ -101,7 +102,7 @@ impl Span {
         }
     }
 
-    /// The part without the keys before `from`. None if nothing is left.
+    /// This span without the keys before `from`. None if nothing is left.
     pub(super) fn starting_at(&self, from: &Bytes) -> Option<Self> {
         let from = from.max(&self.from).clone();
         let to = self.to.clone();
@@ -109,7 +110,7 @@ impl Span {
         has_keys.then_some(Self { from, to })
     }
 
-    /// The part after the end of another span. None if nothing is left.
+    /// The part of this span after the end of `other`. None if nothing is left.
     pub(super) fn after(&self, other: &Self) -> Option<Self> {
         self.starting_at(other.to.as_ref()?)
     }
@@ -128,7 +129,7 @@ impl Span {
     }
 }
 
-/// The first keys of a span.
+/// One page of keys from the start of a span, and the span that remains.
 #[derive(Default)]
 pub(super) struct Chunk {
     pub(super) kvs: Vec<KeyValue>,
@@ -136,7 +137,7 @@ pub(super) struct Chunk {
     pub(super) rest: Option<Span>,
 }
 
-/// Reads with the rights of a visitor.
+/// A client of the local node that reads with the permissions of a web UI visitor.
 pub(super) struct Reader {
     client: Client,
     user: String,
@@ -144,13 +145,13 @@ pub(super) struct Reader {
 }
 
 impl Reader {
-    /// The revision of this node.
+    /// The current revision of this node's store.
     pub(super) async fn revision(&self) -> Result<Revision, Error> {
         let (header, _) = self.read(Query::new(raw::NO_KEYS)).await?;
         Ok(header.revision)
     }
 
-    /// The status of this node, without what it hides from the visitor.
+    /// The status of this node, without the fields that the visitor may not see.
     pub(super) async fn status(&self) -> Option<NodeStatus> {
         let address = self.client.endpoints().first()?;
         raw::status(&self.client, address).await.ok()
@@ -201,7 +202,7 @@ impl Reader {
         Ok(reply.succeeded)
     }
 
-    /// A key right after a revision; 0 for the newest.
+    /// Reads a key as of `revision`; 0 means the newest revision.
     pub(super) async fn get(
         &self,
         key: &Bytes,
@@ -250,8 +251,9 @@ impl Reader {
         Ok(count)
     }
 
-    /// Visits the keys that the visitor may read, starting with `from`, without their values. Ends
-    /// early if `visit` refuses a key, or at the limits of a scan. Then returns where to continue.
+    /// Calls `visit` for each key that the visitor may read, starting at `from`, without values.
+    /// Stops early if `visit` breaks or a scan limit is reached, and then returns the key at which
+    /// to continue.
     pub(super) async fn scan(
         &self,
         from: &Bytes,
@@ -282,7 +284,8 @@ impl Reader {
         Ok(Some(span.from))
     }
 
-    /// Reads the first part of a span that the visitor may read, with the query for that part.
+    /// Reads one page from the first readable part of `span`. `query` builds the query for that
+    /// part.
     async fn chunk(&self, span: &Span, query: impl FnOnce(&Span) -> Query) -> Result<Chunk, Error> {
         let Some(part) = self.first_readable(span) else {
             return Ok(Chunk::default());
@@ -298,7 +301,8 @@ impl Reader {
         Ok(Chunk { kvs, rest })
     }
 
-    /// Fails unless the visitor's grants cover all keys. While access is open, the store would not.
+    /// Fails unless the visitor's grants cover all of `keys`. The store does not check this while
+    /// authentication is disabled.
     fn check_readable(&self, keys: &KeyRange) -> Result<(), Error> {
         let mut rest = keys.bounds().map(|(from, to)| Span { from, to });
         while let Some(span) = rest {

@@ -1,4 +1,4 @@
-//! Finds the keys that contain a text. It does not look at values.
+//! The web UI's search for keys that contain a text. Values are not searched.
 
 use std::ops::ControlFlow;
 
@@ -11,11 +11,11 @@ use super::reader::Reader;
 use super::view::View;
 use super::{Error, show};
 
-/// The most keys in the list.
+/// The maximum number of search results on one page.
 const FOUND_MAX: usize = 100;
 
-/// Draws the keys that contain a text, starting with the key `from`. ASCII letters match in upper
-/// and lower case, and `\xNN` matches any byte that is no text.
+/// Renders the keys that contain `text`, starting at the key `from`. ASCII letters match
+/// case-insensitively, and the escape `\xNN` matches an unprintable byte.
 pub(super) async fn draw(reader: &Reader, text: &str, from: &Bytes) -> Result<String, Error> {
     let bytes = unescape(text.as_bytes());
     let wanted = escape(&bytes).to_ascii_lowercase();
@@ -54,14 +54,14 @@ fn row(kv: &KeyValue) -> String {
     format!("<tr><td>{key}</td><td>{}</td></tr>\n", kv.mod_revision)
 }
 
-/// What to add to the number of things that a scan has found.
+/// The suffix for a result count if the scan covered only a part of the keys. Otherwise empty.
 pub(super) fn scope(from: &Bytes, next: Option<&Bytes>) -> &'static str {
     let is_complete = from.is_empty() && next.is_none();
     if is_complete { "" } else { " in this part" }
 }
 
-/// Says which keys a scan has covered, and links to the others. The browser continues a scan by
-/// itself until it has found something.
+/// Renders the pagination of a scan: where this page starts, and links to the first and the next
+/// page. If the page is empty, the browser follows the link to the next page automatically.
 pub(super) fn pager(
     from: &Bytes,
     next: Option<Bytes>,

@@ -1,7 +1,7 @@
-//! Keys and values as HTML. Whatever their bytes are, they are only text, and have a bounded size.
+//! Renders keys and values as HTML. Any bytes become escaped text of a bounded size.
 //!
-//! Bytes that are no text appear as `\xNN`, as in `raft-cli`. So do characters that are invisible
-//! or reorder the text around them, because one key could look like another with them.
+//! Unprintable bytes appear as `\xNN`, as in `raft-cli`. So do characters that are invisible or
+//! reorder the text around them, because they could make one key look like another.
 
 use std::fmt::Write;
 
@@ -16,7 +16,7 @@ const TEXT_BYTES_MAX: usize = 64 << 10;
 const BINARY_BYTES_MAX: usize = 4 << 10;
 const BYTES_PER_ROW: usize = 16;
 
-/// Bytes on one line.
+/// Renders bytes as one line of HTML. Unprintable and invisible characters become `\xNN`.
 pub(super) fn line(bytes: &[u8]) -> String {
     let mut visible = String::new();
     for c in escape(bytes).chars() {
@@ -32,14 +32,15 @@ pub(super) fn line(bytes: &[u8]) -> String {
     text(&visible)
 }
 
-/// Like [`line()`], for the end of a key. Spaces would be invisible there.
+/// Like [`escaped_line`], but also escapes trailing spaces, which would be invisible in a key.
 pub(super) fn name(bytes: &[u8]) -> String {
     let html = line(bytes);
     let visible = html.trim_end_matches(' ');
     visible.to_owned() + &r"\x20".repeat(html.len() - visible.len())
 }
 
-/// The start of a key or a value, on one line. Its letters cannot reorder the text around it.
+/// Renders a key or a value on one line, truncated to [`SHORT_BYTES_MAX`]. Right-to-left letters in
+/// it cannot reorder the surrounding text.
 pub(super) fn short(bytes: &[u8]) -> String {
     let start = start_of(bytes, SHORT_BYTES_MAX);
     if start.len() < bytes.len() {
@@ -55,7 +56,7 @@ pub(super) fn preview(value: &[u8]) -> String {
         return "<i>empty</i>".into();
     }
 
-    // Enough to fill a row, even if much of it is indentation.
+    // Take enough bytes to fill a row, even if most of them are indentation.
     match as_text(start_of(value, 4 * SHORT_BYTES_MAX)) {
         Some(start) => {
             let words: Vec<&str> = start.split_ascii_whitespace().collect();
@@ -65,7 +66,7 @@ pub(super) fn preview(value: &[u8]) -> String {
     }
 }
 
-/// Like [`preview`], but a text begins near its first difference from the previous value.
+/// Like [`value_preview`], but starts a text near its first difference from the previous value.
 pub(super) fn changed_part(value: &[u8], previous: &[u8]) -> String {
     let Some(text) = as_text(value).filter(|_| value != previous) else {
         return preview(value);
@@ -92,7 +93,8 @@ pub(super) fn changed_part(value: &[u8], previous: &[u8]) -> String {
     }
 }
 
-/// The value of a key, as text or as hexadecimal numbers. If it is long, says how to get the rest.
+/// Renders a value as text or as a hex dump. A truncated value gets a hint on how to read all of
+/// it.
 pub(super) fn value(key: &[u8], value: &[u8]) -> String {
     if value.is_empty() {
         return r#"<pre class="value"><i>empty</i></pre>"#.into();
@@ -107,7 +109,7 @@ pub(super) fn value(key: &[u8], value: &[u8]) -> String {
         }
     };
 
-    // Browsers drop a line break right after the tag. It must not be that of the value.
+    // Browsers drop a line break right after `<pre>`. Add one, so that the value keeps its own.
     let mut html = format!("<pre class=\"{class}\" tabindex=\"0\">\n{html}</pre>");
     if shown.len() < value.len() {
         html += &format!(
@@ -120,7 +122,8 @@ pub(super) fn value(key: &[u8], value: &[u8]) -> String {
     html
 }
 
-/// A command of `raft-cli` for a key. It contains the key only if that is safe in every shell.
+/// Renders a `raft-cli` command line for a key. A key that is not safe in every shell is replaced
+/// by `KEY`.
 pub(super) fn command_for(name: &str, key: &[u8]) -> String {
     let is_plain = |byte: &u8| byte.is_ascii_alphanumeric() || b"/._-:".contains(byte);
     let is_safe = key.iter().all(is_plain) && !key.starts_with(b"-");
@@ -141,7 +144,7 @@ pub(super) fn table(class: &str, headings: &[&str], rows: &str) -> String {
     )
 }
 
-/// At most `max` bytes from the start. It does not end within a character.
+/// Truncates `bytes` to at most `max` bytes, without splitting a UTF-8 character.
 fn start_of(bytes: &[u8], max: usize) -> &[u8] {
     let Some(start) = bytes.get(..max).filter(|start| start.len() < bytes.len()) else {
         return bytes;
@@ -152,7 +155,7 @@ fn start_of(bytes: &[u8], max: usize) -> &[u8] {
     }
 }
 
-/// None if the bytes are binary.
+/// The bytes as UTF-8 text, or None if they are binary.
 fn as_text(bytes: &[u8]) -> Option<&str> {
     let is_binary = |c: char| c.is_control() && !matches!(c, '\n' | '\r' | '\t');
     str::from_utf8(bytes)
@@ -160,7 +163,7 @@ fn as_text(bytes: &[u8]) -> Option<&str> {
         .filter(|text| !text.contains(is_binary))
 }
 
-/// Text with its line breaks and tabs.
+/// Escapes text like [`escaped_line`], but keeps its line breaks and tabs.
 fn lines(text: &str) -> String {
     const KEPT: [char; 2] = ['\n', '\t'];
 
@@ -173,7 +176,7 @@ fn lines(text: &str) -> String {
     html
 }
 
-/// Rows of an offset, bytes as numbers, and the same bytes as ASCII.
+/// Renders a hex dump. Each row has an offset, the bytes in hexadecimal, and the bytes in ASCII.
 fn hex_dump(bytes: &[u8]) -> String {
     let letter = |&byte: &u8| match byte {
         b' '..=b'~' => char::from(byte),
@@ -181,8 +184,8 @@ fn hex_dump(bytes: &[u8]) -> String {
     };
     let row = |(position, row): (usize, &[u8])| {
         let offset = position * BYTES_PER_ROW;
-        let numbers: Vec<String> = row.iter().map(|byte| format!("{byte:02x}")).collect();
-        let numbers = numbers.join(" ");
+        let hex_bytes: Vec<String> = row.iter().map(|byte| format!("{byte:02x}")).collect();
+        let numbers = hex_bytes.join(" ");
         let letters = text(&row.iter().map(letter).collect::<String>());
         format!("<i>{offset:04x}</i>  {numbers:<47}  {letters}\n")
     };

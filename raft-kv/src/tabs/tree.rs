@@ -1,7 +1,7 @@
-//! The keys as a tree, in which a slash ends the name of a folder. One folder is open, and so are
-//! those around it.
+//! The web UI's key tree, in which a slash ends the name of a folder. The selected folder and its
+//! ancestors are expanded.
 //!
-//! A list of a folder skips the keys within its subfolders. So its work depends on the number of
+//! Listing a folder skips the keys within its subfolders. So the cost depends on the number of
 //! rows, and not on the number of keys.
 
 use bytes::Bytes;
@@ -11,9 +11,9 @@ use super::reader::{Reader, Span};
 use super::view::View;
 use super::{Error, show};
 
-/// The most rows of one folder.
+/// The maximum number of rows on one page of a folder.
 const ROWS_MAX: usize = 50;
-/// The most open folders. Those further out are left out.
+/// The maximum number of expanded folder levels. Ancestors above them are omitted.
 const LEVELS_MAX: usize = 6;
 
 /// A key or a subfolder.
@@ -24,27 +24,27 @@ struct Row {
     is_folder: bool,
 }
 
-/// A part of a folder.
+/// One page of a folder's keys and subfolders.
 struct Listing {
     rows: Vec<Row>,
-    /// Whether it starts at the start of the folder.
+    /// Whether this is the first page of the folder.
     is_first: bool,
-    /// The path of the row after the last one.
+    /// The path of the first row of the next page. None on the last page.
     next: Option<Bytes>,
 }
 
-/// The folder that contains a key: all of it up to its last slash.
+/// The folder that contains a key: the key's prefix up to and including its last slash.
 pub(super) fn folder_of(key: &Bytes) -> Bytes {
     let slash = key.iter().rposition(|&byte| byte == b'/');
     key.slice(..slash.map_or(0, |slash| slash + 1))
 }
 
-/// The folder that contains a row.
+/// The parent folder of a key or a folder. A trailing slash in `path` is ignored.
 pub(super) fn parent(path: &Bytes) -> Bytes {
     folder_of(&path.slice(..path.len().saturating_sub(1)))
 }
 
-/// A heading with a key or a folder, in which the nearest folders around it are links.
+/// Renders the path of a key or a folder as a heading, with links to its nearest ancestors.
 pub(super) fn heading(path: &Bytes) -> String {
     if path.is_empty() {
         return "<h2>All keys</h2>".into();
@@ -64,7 +64,7 @@ pub(super) fn heading(path: &Bytes) -> String {
     format!(r#"<h2 class="path">{}{html}</h2>"#, show::line(&folder))
 }
 
-/// Draws the tree with an open folder, whose list includes the row `wanted`.
+/// Renders the key tree with `folder` expanded, at the page that includes the row `wanted`.
 pub(super) async fn draw(
     reader: &Reader,
     folder: &Bytes,
@@ -74,7 +74,7 @@ pub(super) async fn draw(
     let listing = list_with(reader, folder, wanted).await?;
     let mut html = level(reader, folder, &listing, None, view).await?;
 
-    // From the inside out: each list becomes part of a row of the next one.
+    // Go up through the ancestors, and nest each folder's list in a row of its parent's list.
     let mut inner = folder.clone();
     for _ in 1..LEVELS_MAX {
         if inner.is_empty() {
@@ -95,7 +95,7 @@ pub(super) async fn draw(
     Ok(format!("{all}<ul><li>{outermost}{html}</li></ul>"))
 }
 
-/// The first part of a folder if the row `wanted` is in it. Otherwise, the part that starts there.
+/// Lists the first page of a folder if it has the row `wanted`, or else the page that starts there.
 async fn list_with(reader: &Reader, folder: &Bytes, wanted: &Bytes) -> Result<Listing, Error> {
     let first = list(reader, folder, folder).await?;
     if first.next.as_ref().is_some_and(|next| next <= wanted) {
@@ -136,19 +136,20 @@ async fn list(reader: &Reader, folder: &Bytes, from: &Bytes) -> Result<Listing, 
     Ok(listing)
 }
 
-/// The row of a folder that stands for one of its keys.
+/// The row under which `key` appears in `folder`: the key itself, or the subfolder that contains
+/// it.
 fn row_of(folder: &[u8], key: &[u8]) -> Row {
     let mut name = key.iter().skip(folder.len());
     let slash = name.position(|&byte| byte == b'/');
     let end = slash.map_or(key.len(), |slash| folder.len() + slash + 1);
     Row {
-        // A copy, because a slice would keep the whole reply in memory.
+        // Copy the path, because a slice would keep the whole reply in memory.
         path: Bytes::copy_from_slice(key.split_at(end).0),
         is_folder: slash.is_some(),
     }
 }
 
-/// Draws the list of a folder. `open` is the path and the list of its open subfolder.
+/// Renders one level of the key tree. `open` is the path and the HTML of the expanded subfolder.
 async fn level(
     reader: &Reader,
     folder: &Bytes,
@@ -200,7 +201,8 @@ async fn level(
     Ok(format!("<ul>{items}</ul>"))
 }
 
-/// A link in the tree. The link to what is shown has the focus, so the browser scrolls to it.
+/// Renders a link in the key tree. The link to the current view gets the focus, so that the browser
+/// scrolls to it.
 fn link(target: &View, class: &str, label: &str, shown: &View) -> String {
     let is_current = match (target, shown) {
         (View::Key(target), View::Key(shown)) => target.key == shown.key,

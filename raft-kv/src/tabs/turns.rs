@@ -1,18 +1,18 @@
-//! Limits how many tabs are drawn at the same time. One user gets at most half of the turns, and
-//! cannot keep the others out.
+//! Limits how many web UI tabs are rendered concurrently. One user gets at most half of the
+//! permits, and so cannot starve the other users.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, PoisonError};
 
 use tokio::sync::Semaphore;
 
-/// The most tabs that are drawn at the same time. Each has one open read.
+/// The maximum number of tabs that are rendered concurrently. Each has one read in flight.
 const DRAWING_MAX: usize = 4;
 
-/// The turns of a node.
+/// The node's permits for rendering tabs, with a share for each user.
 pub(super) struct Turns {
     all: Semaphore,
-    /// The share of each user who has an open request.
+    /// The permits of each user who has a request in progress.
     shares: Mutex<HashMap<String, Arc<Semaphore>>>,
 }
 
@@ -24,7 +24,7 @@ impl Turns {
         }
     }
 
-    /// Waits for a turn. It lasts until the result is dropped.
+    /// Waits for a permit to render a tab for `user`. Dropping the result releases the permit.
     pub(super) async fn wait(&self, user: &str) -> impl Send + use<'_> {
         // The semaphores are never closed, so both results are permits.
         let own = self.share_of(user).acquire_owned().await;

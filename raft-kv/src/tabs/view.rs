@@ -1,7 +1,8 @@
-//! What a tab shows, and its address.
+//! The views of the web UI's tabs, and their URLs.
 //!
-//! An address contains at most one key. It has to fit into the head of a request, even if the key
-//! is as long as possible and binary. So a long key is in base64, in a parameter such as `key64`.
+//! A URL contains at most one key, and must fit into the HTTP request head even if that key is
+//! binary and has the maximum length. So a long key is encoded in base64, in a parameter such as
+//! `key64`.
 
 use base64::prelude::{BASE64_STANDARD, Engine};
 use bytes::Bytes;
@@ -11,11 +12,11 @@ use raft_node_http::Tab;
 
 use super::{Error, KEYS, LOCKS};
 
-/// The longest text to search for.
+/// The maximum length of a search text, in bytes.
 pub(super) const SEARCH_BYTES_MAX: usize = 256;
-/// The longest key that is readable in an address.
+/// The longest key that a URL contains in percent-encoding. Longer keys use base64.
 const READABLE_BYTES_MAX: usize = 1024;
-/// The bytes that are encoded. None of the others has a meaning in a query, or in HTML.
+/// The bytes that are percent-encoded in a URL. No other byte is special in a query or in HTML.
 const ENCODED: &AsciiSet = &NON_ALPHANUMERIC
     .remove(b'/')
     .remove(b'-')
@@ -23,12 +24,12 @@ const ENCODED: &AsciiSet = &NON_ALPHANUMERIC
     .remove(b'.')
     .remove(b':');
 
-/// What a tab shows.
+/// A page of the tabs for keys and locks, as selected by the URL's query.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum View {
     /// The keys with a prefix that is empty, or ends with a slash.
     Folder(Bytes),
-    /// A later part of a folder, which starts with this key or folder.
+    /// A later page of a folder, which starts at this key or subfolder.
     From(Bytes),
     /// A value and its history.
     Key(Version),
@@ -38,13 +39,13 @@ pub(super) enum View {
     Locks { from: Bytes },
 }
 
-/// A key at some time.
+/// A key, with the revisions at which the page shows its value and its history.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Version {
     pub(super) key: Bytes,
     /// The revision whose value is shown; 0 for the newest.
     pub(super) revision: Revision,
-    /// The newest revision in the list of changes; 0 for no limit.
+    /// The revision at which the history table starts; 0 for the newest.
     pub(super) history: Revision,
 }
 
@@ -57,7 +58,7 @@ impl View {
         }
     }
 
-    /// The current value of a key.
+    /// The view of a key's current value.
     pub(super) fn key(key: &Bytes) -> Self {
         Self::Key(Version {
             key: key.clone(),
@@ -66,7 +67,7 @@ impl View {
         })
     }
 
-    /// Parses the query of an address. It ignores unknown parameters.
+    /// Parses the query string of a URL. Unknown parameters are ignored.
     pub(super) fn parse(tab: Tab, query: &str) -> Result<Self, Error> {
         let from = key_in(query, "from")?;
         if tab == LOCKS {
@@ -101,7 +102,7 @@ impl View {
         Ok(Self::Folder(folder))
     }
 
-    /// The address, for an attribute in HTML.
+    /// The URL of this view, escaped for an HTML attribute.
     pub(super) fn href(&self) -> String {
         let (tab, mut parameters) = match self {
             Self::Folder(folder) => (KEYS, vec![with_key("folder", folder)]),
@@ -138,12 +139,12 @@ fn parameter<'a>(query: &'a str, name: &str) -> Option<&'a str> {
     parameters.find_map(|parameter| parameter.strip_prefix(name)?.strip_prefix('='))
 }
 
-/// Forms send a space as a plus sign.
+/// Decodes a percent-encoded query value. HTML forms send a space as a plus sign.
 fn decode(value: &str) -> Vec<u8> {
     percent_decode_str(&value.replace('+', " ")).collect()
 }
 
-/// The key in a parameter; empty if there is none.
+/// Parses the key in the query parameter `name`. Empty if the parameter is absent.
 fn key_in(query: &str, name: &str) -> Result<Bytes, Error> {
     let key = match parameter(query, &format!("{name}64")) {
         Some(value) => BASE64_STANDARD
@@ -152,7 +153,7 @@ fn key_in(query: &str, name: &str) -> Result<Bytes, Error> {
         None => decode(parameter(query, name).unwrap_or_default()),
     };
 
-    // A list continues at its last key with an additional zero byte.
+    // `from` may be one byte longer than a key: a list continues at its last key plus a zero byte.
     let length = match key.strip_suffix(&[0]) {
         Some(last) if name == "from" => last.len(),
         _ => key.len(),
@@ -163,13 +164,13 @@ fn key_in(query: &str, name: &str) -> Result<Bytes, Error> {
     Ok(key.into())
 }
 
-/// The revision in a parameter; 0 if there is none.
+/// Parses the revision in the query parameter `name`. 0 if the parameter is absent.
 fn revision_in(query: &str, name: &str) -> Result<Revision, Error> {
     let parsed = parameter(query, name).map_or(Ok(0), str::parse);
     parsed.map_err(|_| Error::Address("a revision must be a number"))
 }
 
-/// A parameter, or nothing for an empty key.
+/// Formats a key as a query parameter. Returns an empty string for an empty key.
 fn with_key(name: &str, key: &[u8]) -> String {
     match key.len() {
         0 => String::new(),
@@ -178,7 +179,7 @@ fn with_key(name: &str, key: &[u8]) -> String {
     }
 }
 
-/// A parameter, or nothing for the revision 0.
+/// Formats a revision as a query parameter. Returns an empty string for revision 0.
 fn with_revision(name: &str, revision: Revision) -> String {
     match revision {
         0 => String::new(),
@@ -217,7 +218,7 @@ mod tests {
             for view in views {
                 let href = view.href();
                 assert!(!href.contains(['"', '<', '#', ' ']), "{href}");
-                // Browsers need the rest for their headers.
+                // Leave 1,500 bytes of the request head for the browser's headers.
                 assert!(href.len() < raft_node_http::HEAD_BYTES_MAX - 1500);
 
                 let (path, query) = href.split_once('?').unwrap();

@@ -1,5 +1,5 @@
-//! The audit log: who has changed users, rights and keys. The node adds changes of members and of
-//! leadership.
+//! Writes the audit log of changes to users, permissions and keys. The node adds changes of
+//! membership and of leadership.
 //!
 //! Its records are `tracing` events with the target [`AUDIT`]. Only the leader records a change,
 //! when it applies the command, so each change is recorded once. No record contains a value or a
@@ -15,21 +15,23 @@ use tracing::{Level, debug, enabled, info};
 use super::Store;
 use crate::access::Rules;
 
-/// The most keys of one command that are recorded one by one. More would delay the node loop.
+/// The maximum number of keys of one command that get an audit record each. More would delay the
+/// node loop.
 const KEYS_MAX: usize = 1000;
 
-/// A change of the access document: what was done, the user or role, and what it may do now.
+/// A change of the access document: the action, the name of the user or role, and its new
+/// permissions.
 type AccessChange<'a> = (&'static str, &'a str, String);
 
 impl Store {
-    /// Tells whether this node has proposed the next commands, and still leads. It records only
-    /// these.
+    /// Sets whether this node has proposed the next commands, and still leads. It writes audit
+    /// records only for such commands.
     pub fn set_proposer(&mut self, is_proposer: bool) {
         self.is_proposer = is_proposer;
     }
 
-    /// Records what an operation of a user has changed. `revision` is the one before it, and
-    /// `rules` are the earlier ones if it may have changed them.
+    /// Writes the audit records for an applied operation. `revision` is the revision before the
+    /// operation. `rules` are the previous rules, if the operation may have changed them.
     pub(super) fn audit(
         &self,
         index: Index,
@@ -65,7 +67,7 @@ impl Store {
         }
     }
 
-    /// Records the keys that the newest revision has changed.
+    /// Writes audit records for the keys that the newest revision has changed.
     fn audit_keys(&self, index: Index, user: &[u8], operation: &Operation) {
         let user = String::from_utf8_lossy(user);
         let command = operation.name();
@@ -77,9 +79,8 @@ impl Store {
 
         // One line for all keys, because a single command could otherwise flood the audit log.
         if changes.len() > KEYS_MAX {
-            let keys = operation.keys();
+            let keys = operation.keys().map(|keys| keys.to_string());
             let count = changes.len();
-            let keys = keys.map(|keys| keys.to_string());
             debug!(target: AUDIT, %user, action = "change keys", keys, count, command, revision, index);
             return;
         }
@@ -97,7 +98,7 @@ impl Store {
     }
 }
 
-/// Compares two access documents.
+/// Lists the differences between two access documents, for the audit log.
 fn access_changes<'a>(before: &'a Access, after: &'a Access) -> Vec<AccessChange<'a>> {
     let mut changes = Vec::new();
     if before.closed != after.closed {
@@ -115,10 +116,11 @@ fn access_changes<'a>(before: &'a Access, after: &'a Access) -> Vec<AccessChange
         }
     }
 
-    // The entry of `admin` can go without a removal. Then its tokens are revoked.
-    let gone = before.users.keys();
-    let gone = gone.filter(|name| !after.users.contains_key(*name));
-    let removed: BTreeSet<_> = gone
+    // The entry of `admin` can disappear without being listed as removed. That revokes its tokens.
+    let removed: BTreeSet<_> = before
+        .users
+        .keys()
+        .filter(|name| !after.users.contains_key(*name))
         .chain(after.removed.difference(&before.removed))
         .collect();
     changes.extend(
@@ -141,12 +143,14 @@ fn access_changes<'a>(before: &'a Access, after: &'a Access) -> Vec<AccessChange
     changes
 }
 
-/// What a user may do, in words that are separated by spaces. Tokens are named by their ids.
+/// Formats the grants, roles, token ids and storage quota of a user, separated by spaces.
 fn rights(user: &User) -> String {
     let grants = user.grants.iter().map(ToString::to_string);
     let roles = user.roles.iter().map(|role| format!("role:{role}"));
-    let tokens = user.tokens.iter();
-    let tokens = tokens.map(|token| format!("token:{}", token.hash.id()));
+    let tokens = user
+        .tokens
+        .iter()
+        .map(|token| format!("token:{}", token.hash.id()));
     let words = grants.chain(roles).chain(tokens);
     let words: Vec<_> = words.chain(data_limit(user.data_percent)).collect();
     words.join(" ")

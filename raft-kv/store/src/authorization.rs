@@ -1,4 +1,4 @@
-//! Checks what users may do, against the state.
+//! Checks the permissions of users against the store's state, including the ownership of leases.
 
 use std::sync::Arc;
 
@@ -12,19 +12,20 @@ use crate::access::Rules;
 use crate::access::need::{self, Check, Need};
 use crate::command::{self, Origin};
 
-/// Whether this is the name of a user, or empty, as for clients without TLS.
+/// Whether `name` is a valid user name, or is empty, as for clients without TLS.
 pub(crate) fn is_owner_name(name: &[u8]) -> bool {
     name.is_empty() || str::from_utf8(name).is_ok_and(|name| check_name(name).is_ok())
 }
 
 impl Store {
-    /// The rules in force.
+    /// The current access rules.
     #[must_use]
     pub fn rules(&self) -> &Arc<Rules> {
         &self.rules
     }
 
-    /// The access document, with what this node has counted about its users.
+    /// The access document, with each user's data size and the unauthorized requests that this node
+    /// has counted.
     #[must_use]
     pub fn access_reply(&self) -> AccessReply {
         let bytes = |(user, bytes): (&[u8], usize)| {
@@ -40,13 +41,13 @@ impl Store {
         }
     }
 
-    /// Whether this node leads and has applied an entry of its term. Then it knows all rights in
-    /// force.
+    /// Whether this node leads and has applied an entry of its term. Its permissions are then up to
+    /// date.
     pub fn leads(&self) -> bool {
         self.lessor.leading().is_some()
     }
 
-    /// Opens access, for an operator who has the data anyway.
+    /// Disables authentication, for an operator who restores a backup and so has the data anyway.
     pub fn open_access(&mut self) {
         if self.rules.is_closed() {
             let mut access = self.rules.access().clone();
@@ -55,8 +56,9 @@ impl Store {
         }
     }
 
-    /// Executes the operation of a user, as the log entry at this index, if the user may do it. The
-    /// user is empty for clients without TLS, and for what a leader proposes by itself.
+    /// Executes a user's operation as the log entry at `index`, unless permissions or an alarm
+    /// forbid it. The user is empty for clients without TLS, and for commands that a leader
+    /// proposes by itself.
     pub fn execute_for(
         &mut self,
         index: Index,
@@ -76,7 +78,7 @@ impl Store {
         let reply = command::execute(operation, self, Origin { index, user });
         self.audit(index, user, operation, revision, rules.as_deref());
 
-        // They are from clients without TLS.
+        // Leases without an owner were granted to clients without TLS, or imported.
         if self.leases.has_unowned() && !user.is_empty() {
             self.adopt_leases(user, operation);
         }
@@ -88,7 +90,7 @@ impl Store {
         if !is_owner_name(user) {
             return Err(self.rules.denied(user, Need::KnownUser));
         }
-        // Without users there is nothing to check, except who may add the first one.
+        // Without users, only a change of the access document needs a permission.
         if self.rules.is_idle() && !matches!(operation, Operation::SetAccess(_)) {
             return Ok(());
         }
@@ -105,11 +107,12 @@ impl Store {
         })
     }
 
-    /// Checks the needs that `visit` lists for a request of a user. While access is open, only
-    /// counts what would be refused.
+    /// Checks that a user meets all requirements that `visit` lists for a request. While
+    /// authentication is disabled, most violations are only counted; see
+    /// [`AccessRules::authorize`].
     ///
     /// # Errors
-    /// The first need that the user does not fulfil.
+    /// The first requirement that the user does not meet.
     pub fn authorize<'a>(
         &self,
         user: &[u8],
@@ -119,12 +122,13 @@ impl Store {
         self.rules.authorize(user, &owns, visit)
     }
 
-    /// A lease without an owner goes to the first user who uses it. That user must be allowed to
-    /// read and write all of its keys. Otherwise anyone could revoke it and so delete them.
+    /// Whether a user owns a lease, or may adopt it. A lease without an owner goes to the first
+    /// user who uses it. That user must be allowed to read and write all of its keys. Otherwise any
+    /// user could revoke the lease and so delete them.
     fn owns_lease(&self, user: &[u8], id: LeaseId) -> bool {
         let Some(lease) = self.leases.get(id) else {
-            // The answer is the same as for the lease of another user. While access is open, do not
-            // count it among the requests that closing would refuse.
+            // A missing lease gets the same error as another user's lease. While authentication is
+            // disabled, do not count it among the requests that would be rejected.
             return !self.rules.is_closed();
         };
 
@@ -134,10 +138,10 @@ impl Store {
         }
     }
 
-    /// Gives the leases without an owner that an operation has used to its user.
+    /// Makes the user the owner of the ownerless leases that an operation has used.
     fn adopt_leases(&mut self, user: &[u8], operation: &Operation) {
         let mut used = Vec::new();
-        // The check never fails.
+        // The callback only collects the leases, so it never fails.
         let _ = need::of_operation(operation, &mut |need| {
             if let Need::Lease(lease) = need {
                 used.push(lease);
@@ -145,9 +149,9 @@ impl Store {
             Ok(())
         });
 
-        // While access is open, everyone may use every lease. Once access is closed, the owner of a
-        // lease can delete its keys. So only a user with rights to these keys may become the owner,
-        // and a lease without keys gets none yet.
+        // While authentication is disabled, every user may use every lease. Once it is enabled, the
+        // owner of a lease can delete its keys. So only a user with permissions for these keys may
+        // become the owner, and a lease without keys gets no owner yet.
         used.retain(|&id| {
             let has_keys = self.leases.keys(id).len() > 0;
             self.rules.is_closed() || has_keys && self.owns_lease(user, id)
@@ -158,14 +162,14 @@ impl Store {
         }
     }
 
-    /// The leases with a higher id that a user may see, in ascending order, each with its time to
-    /// live in milliseconds.
+    /// The leases with an id above `after` that a user may see, in ascending order, each with its
+    /// time to live in milliseconds.
     pub fn leases_for<'a>(
         &'a self,
         user: &'a [u8],
         after: LeaseId,
     ) -> impl Iterator<Item = (LeaseId, u64)> + use<'a> {
-        // While access is open, every user may do everything.
+        // While authentication is disabled, every user sees all leases.
         let sees_all = !self.rules.is_closed() || self.rules.is_admin(user);
         let leases = self.leases.after(after);
         leases
@@ -178,8 +182,8 @@ impl Store {
         self.leases.get(lease).is_some()
     }
 
-    /// Describes a lease. Lists its keys after `after` that the user may read, up to about this
-    /// many bytes.
+    /// Describes a lease, and lists its keys after `after` that the user may read, up to about
+    /// `bytes_max` bytes.
     pub fn lease_for(
         &self,
         user: &[u8],
@@ -188,14 +192,17 @@ impl Store {
         bytes_max: usize,
     ) -> Option<LeaseInfo> {
         let found = self.leases.get(lease)?;
-        let keys = self.leases.keys(lease).from(after);
-        let keys = keys.map(Bytes::copy_from_slice);
-        // The user may have lost the rights to some of these keys.
+        let keys = self
+            .leases
+            .keys(lease)
+            .from(after)
+            .map(Bytes::copy_from_slice);
+        // The user may have lost the read permission for some of the lease's keys.
         let left = keys.filter(|key| key != after && self.rules.may_read(user, key));
 
         let mut bytes = 0;
         let fits = |key: &Bytes| {
-            // The approximate size of an encoded length.
+            // Count 16 bytes for the encoded length of each key.
             bytes += key.len() + 16;
             bytes <= bytes_max
         };

@@ -24,49 +24,50 @@ pub use raft_node_machine::backup_file::{
 };
 pub use raft_node_machine::wire::SnapshotFile;
 
-/// The memory for the large values of a backup. The others stay in its file.
+/// The memory for the large values of a backup, in bytes. Values that do not fit stay in the backup
+/// file.
 const VALUE_MEMORY_BYTES: u64 = 64 << 20;
 
 /// A verified backup of the store, or of any other state machine.
 pub type Backup = backup_file::Backup<BackupState>;
 
-/// The state in a backup.
+/// The decoded state machine of a backup.
 #[derive(Clone, Debug)]
 pub enum BackupState {
     /// The key-value store.
     Store(Sessions<Store>),
-    /// Another state machine.
+    /// The encoded state of any other state machine.
     Other(EncodedState),
 }
 
 /// A summary of a backup.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Summary {
-    /// The cluster id.
+    /// The id of the cluster that wrote the backup.
     pub cluster: ClusterId,
-    /// The last applied entry.
+    /// The last log entry that the backup includes.
     pub last: LogId,
     /// The revision of the store. None for another state machine.
     pub revision: Option<u64>,
     /// The number of keys. None for another state machine.
     pub keys: Option<u64>,
-    /// The size of the file.
+    /// The size of the backup file, in bytes.
     pub bytes: u64,
     /// The CRC-32C of the whole file.
     pub checksum: u32,
-    /// The hash of the state.
+    /// The state hash after the last applied entry.
     pub state_hash: u64,
 }
 
 impl BackupState {
-    /// Opens access to a store. Other state machines have no access document.
+    /// Disables authentication in a store. Other state machines have no access document.
     pub fn open_access(&mut self) {
         if let Self::Store(store) = self {
             store.open_access();
         }
     }
 
-    /// The store, if this is one.
+    /// The key-value store, or `None` for another state machine.
     pub fn store(&self) -> Option<&Store> {
         match self {
             Self::Store(store) => Some(store),
@@ -96,7 +97,7 @@ impl BackupContent for BackupState {
         };
         match error.downcast::<StoreSnapshotError>() {
             Ok(error) => Err(explain(input.path, error)),
-            // It belongs to another program.
+            // The backup belongs to another application's state machine.
             Err(error) if error.kind() == io::ErrorKind::Unsupported => {
                 BackupContent::read(input, last).map(Self::Other)
             }
@@ -149,8 +150,8 @@ impl BackupContent for BackupState {
     }
 }
 
-/// Prepares to restore a store that leaves its large values in a snapshot file, except for this
-/// size of them. `reader` reads its payload from `offset` on.
+/// Prepares a restore that keeps `memory_bytes` of large values in memory, and leaves the others in
+/// the snapshot file. `reader` reads the file's payload from `offset` on.
 pub fn read_leaving_values<F: Files>(
     reader: impl io::Read,
     offset: u64,
@@ -160,6 +161,7 @@ pub fn read_leaving_values<F: Files>(
     ValuesInFile::new(Arc::new(Payload(file)), reader, offset, memory_bytes)
 }
 
+/// Reads evicted values from the payload of a snapshot file.
 struct Payload<F: Files>(SnapshotReader<F>);
 
 impl<F: Files> ValueFile for Payload<F> {
@@ -170,7 +172,7 @@ impl<F: Files> ValueFile for Payload<F> {
     }
 }
 
-/// Converts an error of restoring the store.
+/// Converts an error from restoring the store into a [`BackupError`].
 fn explain(path: &Path, error: StoreSnapshotError) -> BackupError {
     match error {
         StoreSnapshotError::Io { source, .. } => read_error(path, source),

@@ -13,7 +13,7 @@ const BLOCK_LEN: usize = 256;
 /// A copy-on-write queue.
 #[derive(Clone)]
 pub(super) struct CowQueue<T> {
-    /// No block is empty. All blocks except the first and the last are full.
+    /// The blocks of elements. No block is empty, and all except the first and the last are full.
     blocks: VecDeque<Arc<VecDeque<T>>>,
     len: usize,
 }
@@ -74,8 +74,9 @@ impl<T: Clone> CowQueue<T> {
     pub(super) fn after(&self, count: usize) -> impl Iterator<Item = &T> {
         let (block, within) = self.locate(count);
         let mut blocks = self.blocks.range(block.min(self.blocks.len())..);
-        let first = blocks.next();
-        let first = first.map(|first| first.range(within.min(first.len())..));
+        let first = blocks
+            .next()
+            .map(|first| first.range(within.min(first.len())..));
         let others = blocks.flat_map(|block| block.iter());
         first.unwrap_or_default().chain(others)
     }

@@ -1,5 +1,5 @@
-//! The kinds of the items in the hash of the store. A change of a number would change every state
-//! hash, also those in snapshots.
+//! The tags that tell keys, leases, history changes and the access document apart in the state
+//! hash. Changing a tag would change every state hash, also those in snapshots.
 
 use raft_node_machine::hash::Kind;
 

@@ -1,4 +1,4 @@
-//! Builds a store from the keys and leases of another one, with their revisions and ids.
+//! Builds a store from imported keys and leases, and preserves their revisions and ids.
 
 use std::collections::BTreeMap;
 
@@ -17,7 +17,7 @@ use crate::leases::Lease;
 use crate::snapshot::NUMBERS_END;
 use crate::{FIRST_REVISION, Settings, Store};
 
-/// A store without history that is being filled: first with leases, then with keys.
+/// A builder for a store without history. Add the leases first, and then the keys.
 #[derive(Debug)]
 pub struct Import {
     store: Store,
@@ -29,7 +29,7 @@ impl Import {
     /// The log index that the finished store has applied.
     pub const INDEX: Index = Index(1);
 
-    /// Begins with an empty store at a revision.
+    /// Begins an import with an empty store at `revision`.
     ///
     /// # Errors
     /// If no store can have this revision.
@@ -66,10 +66,10 @@ impl Import {
         Ok(())
     }
 
-    /// Adds a lease. A short one starts again with its full time, as with a new leader.
+    /// Adds a lease. A short lease restarts with its full time to live, as after a leader change.
     ///
     /// # Errors
-    /// If it exists already, or exceeds a limit of the store.
+    /// If the lease exists already, or exceeds a limit of the store.
     pub fn add_lease(
         &mut self,
         id: LeaseId,
@@ -96,11 +96,11 @@ impl Import {
         Ok(())
     }
 
-    /// Adds a key, which must be higher than all others. Returns false, and leaves it out, if its
-    /// lease was not added.
+    /// Adds a key, which must be higher than all keys so far. Returns false, and skips the key, if
+    /// its lease was not added.
     ///
     /// # Errors
-    /// If it is out of order, has impossible revisions, or exceeds a limit of the store.
+    /// If the key is out of order, has impossible revisions, or exceeds a limit of the store.
     pub fn add_key(&mut self, kv: &KeyValue) -> Result<bool, RequestError> {
         let store = &mut self.store;
         if kv.lease != 0 && store.leases.get(kv.lease).is_none() {
@@ -139,7 +139,7 @@ impl Import {
         Ok(true)
     }
 
-    /// The store, as nodes replicate it.
+    /// Completes the import, and returns the store wrapped in an empty session table.
     #[must_use]
     pub fn finish(self) -> Sessions<Store> {
         let mut state = Sessions::new(self.store, SessionSettings::default());
@@ -148,7 +148,7 @@ impl Import {
     }
 }
 
-/// Checks a number of things.
+/// Returns an error if `count` exceeds `max`. `what` names the counted objects in the message.
 fn count_at_most(what: &str, count: usize, max: usize) -> Result<(), RequestError> {
     if count > max {
         invalid(&format!("{count} {what}; at most {max} are allowed"))?;

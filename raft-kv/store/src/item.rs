@@ -1,7 +1,7 @@
-//! A key with its value and metadata.
+//! [`Item`]: a key with its value and metadata, in a compact memory layout.
 //!
 //! Most of the time of a put is spent waiting for memory. With one allocation for each item, a
-//! lookup reads only one more place in memory after the search. Only large values have an
+//! lookup has only one more cache miss after the tree search. Only large values have an
 //! allocation of their own, so that a put can keep them without a copy, and a node can evict them.
 
 use std::borrow::Borrow;
@@ -24,28 +24,32 @@ use crate::large_value::{
 /// the history is, so all nodes must use the same number, whatever the real overhead is.
 const COUNTED_OVERHEAD_BYTES: u64 = 160;
 
-/// The number of elements whose items are prefetched together.
+/// The number of elements whose items [`Item::prefetching`] loads into the CPU caches at a time.
 const PREFETCHED: usize = 32;
 const CACHE_LINE_BYTES: usize = 64;
 
-/// The layout: the hash and the mod revision, 8 bytes each; the lengths of the owner's name and of
-/// the key, 4 bytes together; then three numbers that are usually small: mod revision minus create
-/// revision, version, and lease. They have 4 bytes each. If one of them needs more, or the step is
-/// not 0, they have 8 bytes each, and the step follows with 4. The owner's name, the key and the
-/// value come last, so a lookup of a short key reads one or two cache lines.
+/// The offset of the mod revision in an item's allocation, in bytes.
+///
+/// The allocation begins with the hash and the mod revision, 8 bytes each, and the lengths of the
+/// owner's name and of the key, 4 bytes together. Three numbers that are usually small follow: mod
+/// revision minus create revision, version, and lease. They have 4 bytes each. If one of them needs
+/// more, or the step is not 0, they have 8 bytes each, and the step follows with 4. The owner's
+/// name, the key and the value come last, so a lookup of a short key reads one or two cache lines.
 const MOD_REVISION_AT: usize = 8;
 const LENGTHS_AT: usize = 16;
 const SMALL_AT: usize = 20;
 
-/// A flag before the lengths: the three small numbers have 8 bytes each.
+/// The flag in the lengths field that marks the wide layout: the three small numbers have 8 bytes
+/// each.
 const WIDE: u32 = 1 << 31;
-/// The bits of the lengths that are for the key. The limits of commands and snapshots are lower.
+/// The number of bits in the lengths field that hold the key's length. Commands and snapshots have
+/// lower limits on keys.
 const KEY_LENGTH_BITS: u32 = 25;
 const KEY_LENGTH_MAX: u32 = (1 << KEY_LENGTH_BITS) - 1;
 /// The longest name of a user, in bytes.
 const OWNER_LENGTH_MAX: u32 = 63;
 
-/// The metadata of a key.
+/// The revisions, version and lease of a key, like the fields of etcd's `KeyValue`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Metadata {
     /// The revision that created the key.
@@ -60,17 +64,18 @@ pub struct Metadata {
     pub step: u32,
 }
 
-/// Names an item for the life of a cluster. It is the same on all nodes.
+/// Identifies an item for the life of a cluster. It is the same on all nodes.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Debug)]
 pub struct ItemId {
-    /// The mod revision.
+    /// The revision of the put that created the item.
     pub revision: Revision,
-    /// See [`Metadata::step`].
+    /// The position of that put in its transaction; see [`Metadata::step`].
     pub step: u32,
 }
 
 impl Metadata {
-    /// Why no key can have these numbers in a store with this revision. None if one can.
+    /// The reason why no key can have this metadata in a store at revision `newest`. `None` if the
+    /// metadata is valid.
     pub(crate) fn impossible_at(self, newest: Revision) -> Option<&'static str> {
         if !(1..=self.mod_revision).contains(&self.create_revision) {
             return Some("it was changed before it was created");
@@ -84,7 +89,7 @@ impl Metadata {
         (!is_possible).then_some("its version is 0, or higher than its mod revision")
     }
 
-    /// The opposite of [`all`](Self::all).
+    /// Builds the metadata from a step and the numbers that [`to_array`](Self::to_array) returns.
     pub const fn from_all(all: [u64; 4], step: u32) -> Self {
         let [create_revision, mod_revision, version, lease] = all;
         Self {
@@ -96,7 +101,8 @@ impl Metadata {
         }
     }
 
-    /// The numbers that clients see, in the order of all encodings and hashes.
+    /// The create revision, mod revision, version and lease, in the order of all encodings and
+    /// hashes.
     pub const fn all(self) -> [u64; 4] {
         [
             self.create_revision,
@@ -107,20 +113,22 @@ impl Metadata {
     }
 }
 
-/// The offset of the owner's name.
+/// The offset of the owner's name in an item's allocation, in bytes.
 const fn owner_at(wide: bool) -> usize {
     SMALL_AT + if wide { 3 * 8 + 4 } else { 3 * 4 }
 }
 
-/// A key-value, shared by the map, its clones and the history.
+/// A key with its value and metadata, as one put has left it. The key map, its clones and the
+/// history share the item's memory.
 #[derive(Clone)]
 pub struct Item(Parts);
 
+/// The memory of an item.
 #[derive(Clone)]
 enum Parts {
-    /// All fields.
+    /// One allocation with the metadata, the key and a small value.
     One(Arc<[u8]>),
-    /// All other fields, and the large value.
+    /// One allocation with the metadata and the key, and another with the large value.
     Two(Arc<(Arc<[u8]>, Arc<LargeValue>)>),
 }
 
@@ -131,7 +139,7 @@ impl fmt::Debug for Item {
     }
 }
 
-/// The size that a key with its value counts as, in bytes.
+/// The size with which a key-value counts towards quotas and history limits, in bytes.
 pub(super) fn counted_bytes(key: &[u8], value_len: usize) -> u64 {
     (key.len() + value_len) as u64 + COUNTED_OVERHEAD_BYTES
 }
@@ -140,7 +148,7 @@ fn hash_of(key: &[u8], value: &[u8]) -> ItemHash {
     ItemHash::new(hash::KEY).bytes(key).bytes(value)
 }
 
-/// Allocates the fields. `hash` is that of the key and of the whole value.
+/// Encodes the fields of an item into a new allocation. `hash` covers the key and the whole value.
 fn layout(hash: ItemHash, key: &[u8], value: &[u8], owner: &[u8], numbers: Metadata) -> Arc<[u8]> {
     let hash = numbers.all().into_iter().fold(hash, ItemHash::word);
     let hash = match numbers.step {
@@ -152,12 +160,12 @@ fn layout(hash: ItemHash, key: &[u8], value: &[u8], owner: &[u8], numbers: Metad
         owner => hash.bytes(owner).finish(),
     };
 
-    // Usually small, so that 4 bytes are enough.
+    // The distance between the two revisions is usually small, so it fits into 4 bytes.
     let age = numbers.mod_revision.wrapping_sub(numbers.create_revision);
     let small = [age, numbers.version, numbers.lease];
     let wide = numbers.step > 0 || small.iter().any(|number| u32::try_from(*number).is_err());
 
-    // `check_name` refuses longer names. They would damage the layout.
+    // `check_name` rejects longer user names, which would corrupt the layout.
     let owner = owner.get(..OWNER_LENGTH_MAX as usize).unwrap_or(owner);
     let key_length = u32::try_from(key.len()).unwrap_or(u32::MAX) & KEY_LENGTH_MAX;
     let lengths = (owner.len() as u32) << KEY_LENGTH_BITS | key_length;
@@ -166,8 +174,7 @@ fn layout(hash: ItemHash, key: &[u8], value: &[u8], owner: &[u8], numbers: Metad
     // Allocate the memory only once, with its final length.
     let length = owner_at(wide) + owner.len() + key.len() + value.len();
     let mut bytes: Arc<[u8]> = iter::repeat_n(0, length).collect();
-    // The `Arc` is not shared yet, so `get_mut` never fails.
-    let mut rest = Arc::get_mut(&mut bytes).unwrap_or_default();
+    let mut rest = Arc::get_mut(&mut bytes).expect("a new `Arc` is not shared");
     let mut put = |part: &[u8]| {
         if let Some(to) = rest.split_off_mut(..part.len()) {
             to.copy_from_slice(part);
@@ -195,8 +202,9 @@ fn layout(hash: ItemHash, key: &[u8], value: &[u8], owner: &[u8], numbers: Metad
 }
 
 impl Item {
-    /// Copies the key and the value. They may be slices of a received frame, and keeping them would
-    /// keep the whole frame in memory. `owner` is the user who wrote them; empty without TLS.
+    /// Creates an item with copies of the key and the value. They may be slices of a received
+    /// frame, and keeping them would keep the whole frame in memory. `owner` is the user who wrote
+    /// them; empty without TLS.
     pub fn new(key: &[u8], value: &[u8], owner: &[u8], numbers: Metadata) -> Self {
         let hash = hash_of(key, value);
         if value.len() < LARGE_VALUE_BYTES {
@@ -209,17 +217,17 @@ impl Item {
         Self::with_large_value(value, key, owner, numbers)
     }
 
-    /// What a compaction leaves of an overwritten or deleted item: only its key.
+    /// Creates the stub that a compaction leaves of an overwritten or deleted item: only its key.
     pub fn compacted(key: &[u8]) -> Self {
         Self::new(key, &[], &[], Metadata::from_all([0; 4], 0))
     }
 
-    /// Whether it is [compacted](Self::compacted). No other item has revision 0.
+    /// Whether the item is a [compacted](Self::compacted) stub. No other item has revision 0.
     pub fn is_compacted(&self) -> bool {
         self.id().revision == 0
     }
 
-    /// An item whose large value is only on disk.
+    /// Creates an item whose large value is only on disk.
     pub fn evicted(
         key: &[u8],
         (digest, address): (ValueDigest, ValueAddress),
@@ -246,8 +254,8 @@ impl Item {
         Self(Parts::Two(Arc::new((others, value))))
     }
 
-    /// The next item of a key. `before` is its current one. Without a value, it keeps that of
-    /// `before`.
+    /// Creates the item that a put leaves. `before` is the key's current item. If `value` is
+    /// `None`, the new item keeps the value of `before`.
     pub(super) fn next(
         before: Option<&Self>,
         ItemId { revision, step }: ItemId,
@@ -277,7 +285,7 @@ impl Item {
         Self::new(key, value, owner, numbers)
     }
 
-    /// All fields, except for a large value.
+    /// The encoded fields of the item, without a large value.
     fn fields(&self) -> &[u8] {
         match &self.0 {
             Parts::One(all) => all,
@@ -303,7 +311,7 @@ impl Item {
         (key_at, key_at + (lengths & KEY_LENGTH_MAX) as usize)
     }
 
-    /// The user who wrote it; empty without TLS.
+    /// The user who wrote the item; empty without TLS.
     pub fn owner(&self) -> &[u8] {
         let owner_at = owner_at(self.is_wide());
         self.fields()
@@ -315,13 +323,13 @@ impl Item {
         self.short(LENGTHS_AT) & WIDE != 0
     }
 
-    /// The key.
+    /// The key of the item.
     pub fn key(&self) -> &[u8] {
         let (key_at, value_at) = self.parts_at();
         self.fields().get(key_at..value_at).unwrap_or_default()
     }
 
-    /// The id of the item.
+    /// The id of the item: its mod revision and its step.
     pub fn id(&self) -> ItemId {
         ItemId {
             revision: self.long(MOD_REVISION_AT),
@@ -333,7 +341,7 @@ impl Item {
         }
     }
 
-    /// The value, or nothing if it is large.
+    /// The value if it is stored inline. Empty if the value is large.
     fn small_value(&self) -> &[u8] {
         self.fields().get(self.parts_at().1..).unwrap_or_default()
     }
@@ -351,7 +359,7 @@ impl Item {
         large.map_or_else(|| self.small_value().len(), |large| large.length)
     }
 
-    /// The value.
+    /// The value of the item. Calls `fetch` if the value is evicted.
     pub fn value(&self, fetch: Fetch<'_>) -> ValueRef<'_> {
         match self.large_value() {
             None => ValueRef::Small(self.small_value()),
@@ -360,12 +368,13 @@ impl Item {
     }
 
     fn large_bytes(&self, large: &LargeValue, fetch: Fetch<'_>) -> Bytes {
-        // In a statement of its own, so that the lock is not held while the disk is read.
+        // Clone the value in a separate statement, so that the lock is not held while the disk is
+        // read.
         let memory = large.copies().memory.clone();
         memory.unwrap_or_else(|| fetch(self))
     }
 
-    /// The value. Waits for the disk if it is evicted.
+    /// The value of the item. If the value is evicted, blocks while reading it from the disk.
     ///
     /// # Errors
     /// The value cannot be read.
@@ -373,10 +382,10 @@ impl Item {
         crate::large_value::with_evicted(usize::MAX, |fetch| self.value(fetch))
     }
 
-    /// Reads the value from its file, and checks it.
+    /// Reads a large value from its file, and verifies it against its hash.
     ///
     /// # Errors
-    /// It cannot be read, or is in no file.
+    /// The value cannot be read, or is in no file.
     pub fn read_evicted(&self) -> io::Result<Bytes> {
         let large = self.large_value().ok_or(io::ErrorKind::NotFound)?;
         let address = large.copies().disk.clone();
@@ -402,8 +411,9 @@ impl Item {
         Ok(())
     }
 
-    /// Takes a large value that cannot be read from another node's copy of this item. It stays in
-    /// memory until it gets a new address. Returns false if the copy has another value.
+    /// Repairs an unreadable large value from `copy`, another node's copy of this item. The value
+    /// stays in memory until it gets a new address. Returns false if the copy has a different
+    /// value.
     pub fn repair_value(&self, copy: &Self) -> bool {
         let (Some(large), Ok(ValueRef::Large(value))) = (self.large_value(), copy.read_value())
         else {
@@ -415,21 +425,23 @@ impl Item {
             let memory = Some(value);
             let disk = None;
             let before = std::mem::replace(&mut *large.copies(), Copies { memory, disk });
-            // This may close a file, so it happens without the lock.
+            // Dropping the old address may close a file, so do it after the lock is released.
             drop(before);
             self.set_value_lost(false);
         }
         is_equal
     }
 
-    /// Records whether the search for a copy of its damaged value has failed.
+    /// Marks the value as lost, or clears the mark. A value is lost if it is corrupt, and no other
+    /// node has supplied a copy.
     pub fn set_value_lost(&self, is_lost: bool) {
         if let Some(large) = self.large_value() {
             large.is_lost.store(is_lost, Ordering::Relaxed);
         }
     }
 
-    /// The error for requests that need its value, if that is [lost](Self::set_value_lost).
+    /// The error for requests that read this item's value, if the value is
+    /// [lost](Self::set_value_lost).
     pub fn lost_value(&self) -> Option<LostValue> {
         let is_lost = self.large_value()?.is_lost.load(Ordering::Relaxed);
         is_lost.then(|| LostValue {
@@ -443,30 +455,34 @@ impl Item {
             let Copies { memory, disk } = &mut *large.copies();
             memory.take_if(|_| disk.is_some())
         });
-        // Freed without the lock.
+        // Free the value after the lock is released.
         drop(evicted);
     }
 
-    /// The digest of the value, if it is large.
+    /// The length and hash of the value, if it is large.
     pub fn value_digest(&self) -> Option<ValueDigest> {
-        let (length, hash) = self.large_value().map(|it| (it.length, it.hash.0))?;
+        let (length, hash) = self
+            .large_value()
+            .map(|large| (large.length, large.hash.0))?;
         Some(ValueDigest { length, hash })
     }
 
     /// Records that a large value is durable at this address.
     pub fn set_value_address(&self, address: ValueAddress) {
         let before = (self.large_value()).and_then(|large| large.copies().disk.replace(address));
-        // This may close a file, so it happens without the lock.
+        // Dropping the old address may close a file, so do it after the lock is released.
         drop(before);
         self.set_value_lost(false);
     }
 
-    /// Where the value is now, if it is large.
+    /// Whether a large value is in memory, and which file has it. `None` for a small value.
     pub fn value_location(&self) -> Option<ValueLocation> {
         let Copies { memory, disk } = &*self.large_value()?.copies();
         Some(ValueLocation {
             is_in_memory: memory.is_some(),
-            file: disk.as_ref().map_or(0, |it| Arc::as_ptr(&it.file).addr()),
+            file: disk
+                .as_ref()
+                .map_or(0, |address| Arc::as_ptr(&address.file).addr()),
         })
     }
 
@@ -495,31 +511,32 @@ impl Item {
         }
     }
 
-    /// The hash, for the state hash.
+    /// The hash of the item, which is a term of the state hash.
     pub(super) fn hash(&self) -> u64 {
         self.long(0)
     }
 
-    /// The address in memory.
+    /// The memory address of the item's allocation.
     pub(super) fn place(&self) -> usize {
         self.fields().as_ptr().addr()
     }
 
-    /// Reads the metadata and the key, which may be in different cache lines.
+    /// Loads the metadata and the key into the CPU caches; they may be in different cache lines.
+    /// The result only keeps the compiler from removing the reads.
     pub(super) fn read(&self) -> u64 {
         self.hash() ^ u64::from(self.key().last().copied().unwrap_or(0))
     }
 
-    /// Loads the fields of several items into the processor's caches. It can wait for all of them
-    /// at the same time here, but not while it works on each.
+    /// Prefetches the fields of several items into the CPU caches. The CPU can overlap the cache
+    /// misses here, but not while it works on one item after the other.
     pub(super) fn prefetch<'a>(items: impl Iterator<Item = &'a Self>) {
         let read = |item: &Self| item.read() ^ item.large_value().map_or(0, |large| large.hash.0);
         black_box(items.map(read).fold(0, u64::wrapping_add));
     }
 
-    /// Passes elements on, and first loads the items of the next ones into the processor's caches,
-    /// with their small values. Items that are written to a file are all over the memory, and
-    /// waiting for one at a time would take longer than all the rest.
+    /// Wraps an iterator, and prefetches the items of the next elements into the CPU caches, with
+    /// their small values. Items that are written to a file are scattered over the memory, so their
+    /// cache misses would otherwise take most of the time.
     pub fn prefetching<'a, T, I: IntoIterator<Item = &'a Self>>(
         mut elements: impl Iterator<Item = T>,
         items_of: impl Fn(&T) -> I,
@@ -584,7 +601,8 @@ impl Item {
         items.map(key_value).collect()
     }
 
-    /// The key, followed by the value if that is small and wanted. Also the length of the key.
+    /// The bytes to copy into a reply, and the length of the key. The bytes are the key, followed
+    /// by a small value unless `keys_only` is set.
     fn copied(&self, keys_only: bool) -> (&[u8], usize) {
         let (key_at, value_at) = self.parts_at();
         let fields = self.fields();
@@ -593,7 +611,7 @@ impl Item {
         (copied, value_at - key_at)
     }
 
-    /// Whether both share one allocation.
+    /// Whether both items share one allocation.
     #[cfg(test)]
     pub(super) fn is_same(&self, other: &Self) -> bool {
         self.place() == other.place()

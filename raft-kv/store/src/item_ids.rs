@@ -1,4 +1,5 @@
-//! Sorted lists of item ids. Neighbours are close, so an id takes one or two bytes.
+//! Sorted, delta-encoded lists of item ids. Consecutive ids are close, so an id takes one or two
+//! bytes.
 
 use std::fmt;
 
@@ -10,13 +11,13 @@ use crate::ItemId;
 
 /// Ids of items, in ascending order and each once.
 ///
-/// Each is a packed number: twice the distance from the revision before it, plus 1 if a packed step
-/// follows. Otherwise the step is 0.
+/// Each id is a packed number: twice the distance from the previous id's revision, plus 1 if a
+/// packed step follows. Otherwise the step is 0.
 #[derive(Clone, Default, PartialEq, Eq)]
 pub struct ItemIds(Bytes);
 
 impl fmt::Debug for ItemIds {
-    /// Formats only the size.
+    /// Formats only the encoded size of the list.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "ItemIds({} bytes)", self.0.len())
     }
@@ -44,10 +45,10 @@ impl FromIterator<ItemId> for ItemIds {
 }
 
 impl ItemIds {
-    /// Checks an encoded list.
+    /// Validates an encoded list of ids, and wraps it.
     ///
     /// # Errors
-    /// If it is incomplete, or the ids do not ascend.
+    /// If the list is incomplete, or the ids do not ascend.
     pub fn decode(bytes: Bytes) -> Result<Self, DecodeError> {
         let mut rest = &bytes[..];
         let mut last = ItemId::default();
@@ -60,12 +61,12 @@ impl ItemIds {
         }
     }
 
-    /// The encoded list.
+    /// The encoded bytes of the list.
     pub fn encoded(&self) -> &Bytes {
         &self.0
     }
 
-    /// The ids.
+    /// Decodes the ids, in ascending order.
     pub fn iter(&self) -> impl Iterator<Item = ItemId> {
         Self::read_part(&self.0, ItemId::default())
     }
@@ -80,13 +81,15 @@ impl ItemIds {
         })
     }
 
-    /// The complete ids in a part of an encoded list that begins after the id `last`.
+    /// Decodes the complete ids in a slice of an encoded list. The slice begins after the id
+    /// `last`.
     pub fn read_part(mut bytes: &[u8], mut last: ItemId) -> impl Iterator<Item = ItemId> {
         std::iter::from_fn(move || next(&mut bytes, &mut last))
     }
 }
 
-/// Takes the id after `last` from the bytes. Takes nothing if there is no valid one.
+/// Decodes the id after `last`, and advances `bytes` and `last`. Changes nothing if no valid id
+/// follows.
 fn next(bytes: &mut &[u8], last: &mut ItemId) -> Option<ItemId> {
     let (number, rest) = postcard::take_from_bytes::<u64>(bytes).ok()?;
     let (step, rest) = match number & 1 {

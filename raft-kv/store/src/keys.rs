@@ -10,7 +10,7 @@ use crate::data_share::DataBytes;
 /// The approximate size of a key-value in a reply without its key and value, in bytes.
 pub(super) const KEY_VALUE_OVERHEAD_BYTES: usize = 48;
 
-/// The current keys. Clones share nearly all memory.
+/// The items of all current keys, with their total hash and size. Clones share nearly all memory.
 #[derive(Clone, Default)]
 pub(super) struct Keys {
     map: CowMap<Item>,
@@ -27,7 +27,7 @@ impl Keys {
         self.hash.value()
     }
 
-    /// The approximate memory of all keys and values.
+    /// The approximate size of all keys and values, in total and by user.
     pub(super) fn bytes(&self) -> &DataBytes {
         &self.bytes
     }
@@ -48,7 +48,7 @@ impl Keys {
         sum.value()
     }
 
-    /// Whether no key was written since one of the two was cloned from the other.
+    /// Whether no key was written since `self` or `other` was cloned from the other one.
     #[cfg(test)]
     pub(super) fn is_same(&self, other: &Self) -> bool {
         self.len() == other.len() && self.map.unshared_leaves(&other.map) == 0
@@ -58,7 +58,7 @@ impl Keys {
         self.map.get(key)
     }
 
-    /// Loads the data that looking up these keys needs into the processor's caches.
+    /// Prefetches the data that lookups of these keys need into the CPU caches.
     pub(super) fn prefetch(&self, keys: &[&[u8]]) {
         self.map.prefetch(keys);
     }

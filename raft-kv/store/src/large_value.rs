@@ -16,26 +16,26 @@ use crate::item::Item;
 /// Values of at least this length, in bytes, are large. Evicting shorter ones would save little.
 pub const LARGE_VALUE_BYTES: usize = 512;
 
-/// A file with values.
+/// A file from which evicted values can be read.
 pub trait ValueFile: Send + Sync {
-    /// Reads a value. Waits for the disk.
+    /// Reads the value at `offset` from the disk, and blocks meanwhile.
     ///
     /// # Errors
-    /// The file is damaged, or the disk has failed.
+    /// The file is corrupt, or the disk has failed.
     fn read_value(&self, offset: u64, length: usize) -> io::Result<Bytes>;
 
-    /// Returns the error for a value that is not that of its key.
+    /// Returns the error for a value that was read, but does not belong to its item.
     fn reject_value(&self, why: &str) -> io::Error {
         io::Error::new(io::ErrorKind::InvalidData, why)
     }
 }
 
-/// The place of a value on disk. It keeps the file open, even if that is removed.
+/// The position of a value on disk. It keeps the file open, even if the file is deleted.
 #[derive(Clone)]
 pub struct ValueAddress {
-    /// The file.
+    /// The file that contains the value.
     pub file: Arc<dyn ValueFile>,
-    /// The offset, as the file defines it.
+    /// The offset of the value, in the form that the file's `read_value` takes.
     pub offset: u64,
 }
 
@@ -45,21 +45,22 @@ impl fmt::Debug for ValueAddress {
     }
 }
 
-/// What an item knows about a large value without reading it.
+/// The length and hash of a large value, which stay in memory when the value is evicted.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct ValueDigest {
-    /// The length in bytes.
+    /// The length of the value, in bytes.
     pub length: usize,
     /// The unfinished hash of the key and the value.
     pub hash: u64,
 }
 
-/// Where a large value is at one moment.
+/// Whether a large value is in memory, and which file has it, at one moment.
 #[derive(Clone, Copy, Debug)]
 pub struct ValueLocation {
-    /// False if it is evicted.
+    /// Whether the value is in memory. False if it is evicted.
     pub is_in_memory: bool,
-    /// The address in memory of its [`ValueFile`], or 0.
+    /// The memory address of the value's [`ValueFile`], which identifies the file. 0 if the value
+    /// is in no file.
     pub(crate) file: usize,
 }
 
@@ -79,14 +80,15 @@ impl ValueLocation {
 /// memory everywhere.
 pub(crate) struct LargeValue {
     pub(crate) length: usize,
-    /// The hash of the key and the value, to continue with the other fields.
+    /// The unfinished hash of the key and the value. The item's hash continues it with the
+    /// metadata.
     pub(crate) hash: ItemHash,
     copies: Mutex<Copies>,
-    /// Whether its file is damaged, and no other node has supplied a copy.
+    /// Whether the value's file is corrupt, and no other node has supplied a copy.
     pub(crate) is_lost: AtomicBool,
 }
 
-/// Where a value is. At least one of the two is set.
+/// The copies of a large value in memory and on disk. At least one of the two exists.
 pub(crate) struct Copies {
     pub(crate) memory: Option<Bytes>,
     pub(crate) disk: Option<ValueAddress>,
@@ -103,29 +105,30 @@ impl LargeValue {
         })
     }
 
-    /// Never poisoned, because no code panics while it holds the lock.
+    /// Locks the copies of the value. The lock is never poisoned, because no code panics while it
+    /// holds the lock.
     pub(crate) fn copies(&self) -> MutexGuard<'_, Copies> {
         self.copies.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-/// A value whose file is damaged, and of which no other node has supplied a copy.
+/// The error for a value whose file is corrupt, and of which no other node has supplied a copy.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
     "the value of \"{}\" is corrupt, and no node that answers has a copy; start all nodes, or put or delete the key without reading its value",
     key.escape_ascii()
 )]
 pub struct LostValue {
-    /// Its key.
+    /// The key whose value is lost.
     pub key: Bytes,
 }
 
-/// The bytes of a value.
+/// The bytes of a value, either borrowed from its item or shared.
 #[derive(Debug)]
 pub enum ValueRef<'a> {
-    /// A part of its item.
+    /// A small value, borrowed from its item's allocation.
     Small(&'a [u8]),
-    /// They stay in memory, even if the value is evicted meanwhile.
+    /// A large value. These bytes stay in memory, even if the value is evicted meanwhile.
     Large(Bytes),
 }
 
@@ -140,7 +143,7 @@ impl Deref for ValueRef<'_> {
     }
 }
 
-/// Returns the value of an item whose value is evicted.
+/// A callback that supplies the evicted value of an item.
 pub type Fetch<'a> = &'a mut dyn FnMut(&Item) -> Bytes;
 
 /// Runs a read without waiting for the disk. Evicted values are empty in its result. Returns their
@@ -176,11 +179,12 @@ pub fn with_evicted<T>(bytes_max: usize, read: impl FnOnce(Fetch<'_>) -> T) -> i
     failure.map_or(Ok(result), Err)
 }
 
-/// The [`Fetch`] for commands. A node [loads](crate::Store::evicted_for) their values before, so
-/// this is only called if another thread has just evicted one.
+/// Reads an evicted value from the disk while a command is applied. A node
+/// [loads](crate::Store::evicted_items_read_by) a command's values beforehand, so this is only
+/// called if another thread has just evicted one.
 ///
 /// # Panics
-/// If the value cannot be read. Any result of the command would differ from that of other nodes.
+/// If the value cannot be read, because any result of the command would make this replica diverge.
 pub(crate) fn fetch_or_panic(item: &Item) -> Bytes {
     let value = item.read_evicted();
     value.unwrap_or_else(|error| panic!("cannot read a value: {error}"))

@@ -1,7 +1,7 @@
 //! Leases, and the keys that are bound to them.
 //!
-//! A command must not depend on a clock. So a lease ends by a command: by `Revoke` from a client,
-//! or by `Expire` from the leader, according to the leader's clock. It ends at the same log entry
+//! A command must not depend on a clock. So a command removes a lease: `Revoke` from a client, or
+//! `Expire` from the leader, according to the leader's clock. The lease ends at the same log entry
 //! on every node.
 
 use std::fmt;
@@ -16,17 +16,18 @@ use crate::access::Counts;
 use crate::cow_map::{CowMap, Keyed};
 use crate::hash;
 
-/// A lease.
+/// The replicated state of a lease.
 #[derive(Clone)]
 pub(super) struct Lease {
-    /// In big-endian order.
+    /// The lease id in big-endian order, so that the map sorts leases by id.
     id: [u8; size_of::<LeaseId>()],
-    /// The log index of its grant. It tells the lease from earlier ones with the same chosen id.
+    /// The log index of the lease's grant. It distinguishes the lease from earlier leases with the
+    /// same id.
     pub(super) granted_at: u64,
     pub(super) ttl_ms: u64,
-    /// The time with which a new leader starts the lease, in milliseconds.
+    /// The remaining time with which a new leader restarts the lease, in milliseconds.
     pub(super) remaining_ms: u64,
-    /// The user who may use it. Empty until a named user has used it.
+    /// The user who owns the lease. Empty until a named user has used it.
     pub(super) owner: Bytes,
 }
 
@@ -37,7 +38,7 @@ impl Keyed for Lease {
 }
 
 impl Lease {
-    /// A lease with its full time.
+    /// Creates a lease whose remaining time is its full time to live.
     pub(super) fn new(id: LeaseId, granted_at: Index, ttl_ms: u64, owner: Bytes) -> Self {
         Self {
             id: id.to_be_bytes(),
@@ -78,7 +79,7 @@ fn bound(key: &[u8], lease: LeaseId) -> Vec<u8> {
     [&lease.to_be_bytes(), key].concat()
 }
 
-/// The end of the range of all keys that are bound to a lease. None for the highest id.
+/// The exclusive end of the range of a lease's [`BoundKey`]s. `None` for the highest id.
 fn end_of(lease: LeaseId) -> Option<Vec<u8>> {
     Some(bound(&[], lease.checked_add(1)?))
 }
@@ -114,14 +115,14 @@ impl<'a> LeaseKeys<'a> {
     }
 }
 
-/// All leases. Clones share nearly all memory.
+/// All leases, and the keys that are bound to them. Clones share nearly all memory.
 #[derive(Clone, Default)]
 pub(super) struct Leases {
     map: CowMap<Lease>,
     /// The keys of all leases. They are not in [`Lease`], because the first change after a clone
     /// would copy all keys of the lease.
     keys: CowMap<BoundKey>,
-    /// How many each user has. Those without an owner have an empty name.
+    /// The number of leases of each user. Leases without an owner count under the empty name.
     owners: Counts,
     hash: HashSum,
 }
@@ -161,7 +162,7 @@ impl Leases {
         self.map.iter().map(|lease| (lease.id(), lease))
     }
 
-    /// The leases with a higher id, in ascending order.
+    /// The leases with an id above `id`, in ascending order.
     pub(super) fn after(&self, id: LeaseId) -> impl Iterator<Item = (LeaseId, &Lease)> {
         // The next possible key has an additional zero byte.
         let leases = self.map.range(&bound(&[0], id), None);
@@ -179,14 +180,14 @@ impl Leases {
         self.get(id).is_some_and(|lease| lease.granted_at <= index)
     }
 
-    /// Adds a lease, whose id must be free.
+    /// Adds a lease, whose id must be unused.
     pub(super) fn add(&mut self, lease: Lease) {
         self.owners.add(&lease.owner);
         self.hash.add(lease.hash());
         self.map.insert(lease);
     }
 
-    /// Changes a lease, if it exists.
+    /// Applies `change` to a lease if it exists, and updates the hash.
     fn change(&mut self, id: LeaseId, change: impl FnOnce(&mut Lease)) {
         let before = self.map.replace(&id.to_be_bytes(), |lease| {
             // A snapshot may share the lease, so a copy is changed.
@@ -208,7 +209,7 @@ impl Leases {
         });
     }
 
-    /// Whether a user may have another lease, if there may be `max` of them.
+    /// Whether a user may have another lease without exceeding a fair share of `max` leases.
     pub(super) fn has_capacity_for(&self, user: &[u8], max: usize) -> bool {
         self.owners.has_capacity_for(user, max)
     }
@@ -218,7 +219,7 @@ impl Leases {
         self.owners.of(&[]) > 0
     }
 
-    /// Gives a lease to a user, if it has no owner.
+    /// Makes a user the owner of a lease, if the lease has no owner.
     pub(super) fn adopt(&mut self, id: LeaseId, user: &[u8]) {
         if self.get(id).is_some_and(|lease| lease.owner.is_empty()) {
             self.change(id, |lease| lease.owner = Bytes::copy_from_slice(user));
@@ -261,7 +262,8 @@ impl Leases {
 mod tests {
     use super::*;
 
-    /// Otherwise, a user could make all commands slow by reads that need a copy of the store.
+    /// If a change copied all keys of a lease, a user could slow down all commands with reads that
+    /// clone the store.
     #[test]
     fn a_change_copies_few_of_the_keys_that_a_clone_shares() {
         const KEYS: u32 = 10_000;
@@ -273,7 +275,7 @@ mod tests {
         }
         let clone = leases.clone();
         leases.move_key(&(KEYS + 7).to_be_bytes(), 1, 2);
-        // The leaf of each lease. The second one is full, so it is split.
+        // The change copies one leaf for each lease. The second leaf is full, so it is also split.
         assert!(leases.keys.unshared_leaves(&clone.keys) <= 3);
         let lengths = |leases: &Leases| [1, 2].map(|lease| leases.keys(lease).len() as u32);
         assert_eq!(lengths(&leases), [KEYS - 1, KEYS + 1]);

@@ -1,15 +1,17 @@
-//! The leader's clock for leases. It is not part of the replicated state.
+//! Tracks the deadlines of leases on the leader, like etcd's lessor. The deadlines are not part of
+//! the replicated state.
 //!
 //! When a leader has applied the first entry of its term, it restarts every lease, because it does
-//! not know how much time has passed. Then it extends leases that are renewed, and proposes the end
-//! of those that are not. Other nodes keep no times.
+//! not know how much time has passed. Then it extends leases that are renewed, and proposes the
+//! expiry of the others. Followers keep no deadlines.
 //!
 //! Short leases restart with their full time. For long leases, the leader proposes a checkpoint now
 //! and then, which records their remaining times in the state. A new leader starts with those. So a
 //! renewal succeeds only when the state contains the full time again.
 //!
-//! A lease is never renewed after its end was proposed. No lease ends before its time to live has
-//! passed since it was granted or last renewed. The leases of removed users are the only exception.
+//! A lease is never renewed after its expiry was proposed. No lease expires before its time to live
+//! has passed since it was granted or last renewed. The leases of removed users are the only
+//! exception.
 
 use std::collections::BTreeMap;
 
@@ -20,27 +22,29 @@ use super::cow_map::{CowMap, Keyed};
 use super::leases::{Lease, Leases};
 use crate::access::Rules;
 
-/// The most leases that one `Expire` command ends.
+/// The maximum number of leases in one `Expire` command.
 const EXPIRED_MAX: usize = 256;
-/// The most keys of leases that end at the same time, unless a single lease has more.
+/// The maximum number of keys that pending expiries may delete, unless a single lease has more.
 const ENDING_KEYS_MAX: usize = 10_000;
-/// The most leases in one checkpoint.
+/// The maximum number of leases in one lease checkpoint.
 const CHECKPOINT_LEASES_MAX: usize = 1000;
-/// The most leases whose end or remaining time is handled in one tick.
+/// The maximum number of leases whose expiry or checkpoint one tick handles.
 const LEASES_PER_TICK_MAX: usize = 1000;
-/// Proposes a command again after this time, in milliseconds, if it was not applied.
+/// The time after which an expiry or a checkpoint that was not applied is proposed again, in
+/// milliseconds.
 const AGAIN_MS: u64 = 1_000;
 /// The clock of a node advances in steps of this many milliseconds, so it may be late by up to one
 /// step.
 pub const CLOCK_STEP_MS: u64 = 10;
-/// The leases of a removed user end after this time, in milliseconds, or earlier. The holder of a
-/// usual lock gives up before, because it cannot renew its lease any more.
+/// The leases of a removed user expire after at most this time, in milliseconds. The holder of a
+/// typical lock gives up earlier, because it cannot renew its lease any more.
 const REMOVED_MS: u64 = 60_000;
 
-/// The end times of all leases, while this node leads. Clones share nearly all memory.
+/// The deadlines of all leases, while this node leads. Clones share nearly all memory.
 #[derive(Clone)]
 pub(super) struct Lessor {
-    /// See [`Settings::long_ttl_ms`](crate::Settings::long_ttl_ms).
+    /// The time to live from which leases get checkpoints; see
+    /// [`Settings::long_ttl_ms`](crate::Settings::long_ttl_ms).
     long_ttl_ms: u64,
     /// The term in which this node leads.
     leading: Option<Term>,
@@ -51,32 +55,34 @@ pub(super) struct Lessor {
     /// is granted.
     renewed: BTreeMap<LeaseId, u64>,
     ends: CowMap<End>,
-    /// The leases in `ends`, in the order in which to look at them.
+    /// The timer of each lease that has a deadline, in the order in which the timers fire.
     by_time: CowMap<Look>,
-    /// The leases whose end was proposed but not applied yet, with the number of their keys. They
-    /// are not in `ends` any more.
+    /// The leases whose expiry was proposed but not applied yet, with the number of their keys.
+    /// They have no deadline any more.
     ending: BTreeMap<LeaseId, usize>,
-    /// When to propose these ends again.
+    /// When to propose the pending expiries again, in milliseconds.
     ending_again_at: u64,
-    /// The remaining times for the next checkpoints, in milliseconds.
+    /// The remaining times of leases that wait for the next checkpoints, in milliseconds.
     unrecorded: BTreeMap<LeaseId, u64>,
-    /// The last proposed checkpoint, until it is applied. There is only one at a time, so the state
-    /// contains what was proposed last.
+    /// The last proposed checkpoint, until it is applied. Only one is pending at a time, so the
+    /// state ends up with the times that were proposed last.
     checkpoint: LeaseCheckpoint,
-    /// When to propose the checkpoint again.
+    /// When to propose the pending checkpoint again, in milliseconds.
     checkpoint_again_at: u64,
-    /// The version of the access document whose removed users are known here.
+    /// The version of the access document for which the leases of removed users were last
+    /// shortened.
     access_version: Option<u64>,
 }
 
+/// When a lease expires, and when its next timer fires.
 #[derive(Clone, Copy)]
 struct End {
-    /// The lease, in big-endian order.
+    /// The lease id, in big-endian order.
     lease: [u8; size_of::<LeaseId>()],
     at: u64,
-    /// The time between two checkpoints of a long lease.
+    /// The time between two checkpoints of a long lease, in milliseconds. `None` for a short lease.
     checkpoint_every: Option<u64>,
-    /// When to propose the end or a checkpoint.
+    /// The timer for the lease's expiry or its next checkpoint, whichever comes first.
     look: Look,
 }
 
@@ -86,7 +92,7 @@ impl Keyed for End {
     }
 }
 
-/// A time and a lease, in big-endian order.
+/// A time and a lease id, both in big-endian order, so that timers sort by their time.
 #[derive(Clone, Copy)]
 struct Look([u8; size_of::<u128>()]);
 
@@ -128,8 +134,8 @@ impl Lessor {
         }
     }
 
-    /// Advances the time, and returns the leases whose end must be proposed. `leading` is the term
-    /// in which this node leads.
+    /// Advances the clock, and returns the leases whose expiry must be proposed, in one batch for
+    /// each command. `leading` is the term in which this node leads.
     pub(super) fn tick(
         &mut self,
         leading: Option<Term>,
@@ -137,8 +143,8 @@ impl Lessor {
         leases: &Leases,
     ) -> Vec<Vec<LeaseId>> {
         self.now += u64::from(elapsed_ms);
-        // Renewals count from this tick. Before it, the clock may have been behind, and the lease
-        // would end too early.
+        // Renewals count from this tick. The clock may have been behind before it, so the lease
+        // could otherwise expire too early.
         for (lease, ttl_ms) in std::mem::take(&mut self.renewed) {
             self.set(lease, ttl_ms, self.checkpoint_every(ttl_ms));
         }
@@ -169,19 +175,24 @@ impl Lessor {
         due.chunks(EXPIRED_MAX).map(<[LeaseId]>::to_vec).collect()
     }
 
-    /// The leases whose end must be proposed now.
+    /// Handles the timers that have fired, and returns the leases whose expiry must be proposed
+    /// now.
     fn due(&mut self, leases: &Leases) -> Vec<LeaseId> {
         let mut due = Vec::new();
-        // A proposal can be lost, so ends that are not applied in time are proposed again.
+        // A proposal can be lost, so expiries that are not applied in time are proposed again.
         if self.ending.is_empty() || self.now >= self.ending_again_at {
             self.ending_again_at = self.now + AGAIN_MS;
             due.extend(self.ending.keys());
         }
 
         let mut deleted: usize = self.ending.values().sum();
-        let next = self.by_time.iter().take(LEASES_PER_TICK_MAX);
-        let next = next.take_while(|look| look.at() + CLOCK_STEP_MS <= self.now);
-        let next: Vec<LeaseId> = next.map(|look| look.lease()).collect();
+        let next: Vec<LeaseId> = self
+            .by_time
+            .iter()
+            .take(LEASES_PER_TICK_MAX)
+            .take_while(|look| look.at() + CLOCK_STEP_MS <= self.now)
+            .map(|look| look.lease())
+            .collect();
 
         for lease in next {
             let Some(end) = self.end(lease) else {
@@ -197,8 +208,8 @@ impl Lessor {
             }
 
             let keys = leases.keys(lease).len();
-            // Wait until the other keys are deleted. Otherwise, commands of clients and renewals
-            // would wait for all of them.
+            // Postpone this expiry until the pending expiries have deleted their keys. Otherwise,
+            // client commands and renewals would wait for all these deletions.
             if deleted > 0 && deleted + keys > ENDING_KEYS_MAX {
                 break;
             }
@@ -214,8 +225,9 @@ impl Lessor {
     /// The checkpoint to propose now, if there is one.
     pub(super) fn next_checkpoint(&mut self, leases: &Leases) -> Option<LeaseCheckpoint> {
         if self.checkpoint.leases.is_empty() {
-            let next = std::iter::from_fn(|| self.unrecorded.pop_first());
-            let next: Vec<_> = next.take(CHECKPOINT_LEASES_MAX).collect();
+            let next: Vec<_> = std::iter::from_fn(|| self.unrecorded.pop_first())
+                .take(CHECKPOINT_LEASES_MAX)
+                .collect();
             self.checkpoint = LeaseCheckpoint {
                 granted_until: leases.granted_until(next.iter().map(|(id, _)| *id)),
                 leases: next,
@@ -228,17 +240,17 @@ impl Lessor {
         (!self.checkpoint.leases.is_empty()).then(|| self.checkpoint.clone())
     }
 
-    /// A checkpoint was applied.
+    /// Clears the pending checkpoint, if it is the one that was just applied.
     pub(super) fn recorded(&mut self, checkpoint: &LeaseCheckpoint) {
         if self.checkpoint == *checkpoint {
             self.checkpoint.leases.clear();
         }
     }
 
-    /// Lets the leases of removed users end soon.
+    /// Shortens the leases of removed users to at most [`REMOVED_USER_TTL_MS`].
     pub(super) fn end_removed(&mut self, leases: &Leases, rules: &Rules) {
         let version = Some(rules.version());
-        // This visits all leases, so it runs only once for each access document.
+        // The scan visits all leases, so it runs only once for each version of the access document.
         if self.leading.is_none() || self.access_version == version {
             return;
         }
@@ -253,14 +265,14 @@ impl Lessor {
         }
     }
 
-    /// Records a new lease.
+    /// Starts the time to live of a newly granted lease at the next tick, if this node leads.
     pub(super) fn granted(&mut self, lease: LeaseId, ttl_ms: u64) {
         if self.leading.is_some() {
             self.renewed.insert(lease, ttl_ms);
         }
     }
 
-    /// Removes a lease that has ended.
+    /// Stops tracking a lease that was revoked or has expired.
     pub(super) fn ended(&mut self, lease: LeaseId) {
         self.renewed.remove(&lease);
         self.unrecorded.remove(&lease);
@@ -268,14 +280,15 @@ impl Lessor {
         self.unwatch(lease);
     }
 
-    /// Renews a lease.
+    /// Renews a lease: its full time to live starts again at the next tick.
     ///
     /// # Errors
-    /// [`KvError::NoSuchLease`] if it does not exist. [`RequestError::Busy`] if its end was
-    /// proposed, or a new leader could start it with less than its full time. Then the end or the
-    /// next checkpoint has to be applied first.
+    /// [`KvError::NoSuchLease`] if the lease does not exist. [`RequestError::Busy`] if its expiry
+    /// was proposed, or a new leader could restart it with less than its full time. Then the expiry
+    /// or the next checkpoint has to be applied first.
     pub(super) fn keep_alive(&mut self, id: LeaseId, lease: &Lease) -> Result<(), RequestError> {
-        // The proposal may be lost, and the next leader would then renew the lease.
+        // Do not report the lease as gone yet: the proposed expiry may be lost, and the next leader
+        // would then renew the lease.
         if self.ending.contains_key(&id) {
             return Err(RequestError::Busy);
         }
@@ -288,8 +301,10 @@ impl Lessor {
         self.unrecorded.remove(&id);
 
         let times = &self.checkpoint.leases;
-        let proposed = times.binary_search_by_key(&id, |(id, _)| *id);
-        let proposed = proposed.ok().and_then(|at| times.get(at));
+        let proposed = times
+            .binary_search_by_key(&id, |(id, _)| *id)
+            .ok()
+            .and_then(|at| times.get(at));
         // A checkpoint that was proposed may still be applied, so its value counts instead of the
         // state's.
         let recorded_ms = proposed.map_or(lease.remaining_ms, |(_, left_ms)| *left_ms);
@@ -311,7 +326,7 @@ impl Lessor {
         self.now
     }
 
-    /// The term for which this node knows the end times.
+    /// The term in which this node leads and tracks lease deadlines. `None` on a follower.
     pub(super) fn leading(&self) -> Option<Term> {
         self.leading
     }
@@ -329,8 +344,9 @@ impl Lessor {
         Some(end.at.saturating_sub(self.now))
     }
 
-    /// How often to record the remaining time of a lease. A change of the leader may extend it by a
-    /// minute or a tenth. This is half of that, because many leases take a while.
+    /// The time between two checkpoints of a lease, or `None` for a short lease. A leader change
+    /// may extend a lease by a minute, or by a tenth of its time to live. The interval is half of
+    /// that, because checkpointing many leases takes a while.
     fn checkpoint_every(&self, ttl_ms: u64) -> Option<u64> {
         let least = self.long_ttl_ms / 10;
         let most = self.long_ttl_ms.saturating_mul(2);
@@ -345,10 +361,10 @@ impl Lessor {
         self.watch(lease, self.now.saturating_add(in_ms), checkpoint_every);
     }
 
-    /// Records when a lease ends, and when to look at it next.
+    /// Sets the deadline of a lease, and schedules its next timer.
     fn watch(&mut self, lease: LeaseId, at: u64, checkpoint_every: Option<u64>) {
         let checkpoint_at = checkpoint_every.map(|every| self.now.saturating_add(every));
-        // One entry in the timetable serves both events: whichever comes first.
+        // One timer serves both the checkpoint and the expiry: it fires for whichever comes first.
         let look_at = checkpoint_at.map_or(at, |checkpoint_at| checkpoint_at.min(at));
         let look = Look::new(look_at, lease);
 

@@ -1,10 +1,10 @@
 //! The key-value store of raft-kv as a deterministic state machine, without disks and connections.
 //!
-//! This crate is internal, and has no stable API. Programs use `raft-kv` or `raft-kv-client`.
+//! This crate is internal, and has no stable API. Applications use `raft-kv` or `raft-kv-client`.
 //!
-//! - [`Store`]: keys, leases and the history. It executes the commands of `raft-kv-api` in
-//!   `command`, one file each.
-//! - [`access`]: checks what users may do.
+//! - [`Store`]: keys, leases and the history. It executes the commands of `raft-kv-api`. The module
+//!   `command` has one file for each command.
+//! - [`access`]: checks the permissions of users (RBAC).
 //! - [`backup`]: verifies and summarizes the store in a backup file.
 //!
 //! The effect of a command depends only on the command and the state. It does not depend on a
@@ -87,7 +87,8 @@ struct Readme;
 /// The revision of an empty store. The first change gets the next one, so 0 can mean "no revision".
 const FIRST_REVISION: Revision = 1;
 
-/// Keys, leases and the history.
+/// The replicated state of the key-value store: keys, leases, the revision history, users and
+/// alarms.
 ///
 /// Cloning is cheap. The clone shares nearly all memory, and later changes copy only small parts.
 /// So another thread can write a snapshot from a clone ([`Store::write_to`]) while commands are
@@ -97,28 +98,30 @@ pub struct Store {
     settings: Settings,
     revision: Revision,
     cluster_version: u16,
-    /// The release that last raised the cluster version. Empty if none has.
+    /// The name of the release that last upgraded the cluster version. Empty if none has.
     raised_by: String,
-    /// The newest cluster version that this release supports. Not part of the state.
+    /// The newest cluster version that this release supports. It is not replicated.
     version_max: u16,
     keys: Keys,
     leases: Leases,
     history: History,
-    /// The access document.
+    /// The access document with users, roles and tokens, prepared for permission checks.
     rules: Arc<Rules>,
     alarms: BTreeSet<Alarm>,
-    /// Set while there is no space for a write that a leader has refused.
+    /// Marks the store as full, until a write that a leader has rejected for lack of space would
+    /// fit.
     full: Option<SetFull>,
-    /// Not part of the state.
+    /// The lease deadlines, which only the leader tracks. They are not replicated.
     lessor: Lessor,
-    /// Whether to write audit records. Not part of the state.
+    /// Whether this node proposed the command being applied, and therefore writes its audit
+    /// records. It is not replicated.
     is_proposer: bool,
-    /// For the next restore. Not part of the state.
+    /// Where the next snapshot restore gets its items and keeps their values. It is not replicated.
     key_source: KeySource,
 }
 
 impl fmt::Debug for Store {
-    /// Formats only counters.
+    /// Formats only the revision, the cluster version and the number of keys.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Store")
             .field("revision", &self.revision)
@@ -128,20 +131,21 @@ impl fmt::Debug for Store {
     }
 }
 
-/// The operation of the command in a log entry, if it has a valid one.
+/// Decodes the operation of the command in a log entry. `None` if it has no valid operation.
 fn operation_of(command: &Bytes) -> Option<Operation> {
     let (_, operation) = wire::split_command(command).ok()?;
     packed::unpack("operation", &operation?, PARTS_MAX).ok()
 }
 
 impl Store {
-    /// An empty store, for a new cluster.
+    /// Creates an empty store, for a new cluster.
     #[must_use]
     pub fn new(settings: Settings) -> Self {
         Self::supporting(settings, CLUSTER_VERSION_MAX)
     }
 
-    /// An empty store that supports cluster versions up to this one, like that of another release.
+    /// Creates an empty store that supports cluster versions up to `version_max`. Tests use it to
+    /// imitate another release.
     pub fn supporting(settings: Settings, version_max: u16) -> Self {
         Self {
             settings,
@@ -161,7 +165,8 @@ impl Store {
         }
     }
 
-    /// Executes an operation, as the log entry at this index, for no user.
+    /// Executes an operation as the log entry at `index`, without a user and without checking
+    /// permissions or alarms.
     pub fn execute(&mut self, index: Index, operation: &Operation) -> CommandReply {
         command::execute(operation, self, Origin { index, user: &[] })
     }
@@ -171,7 +176,7 @@ impl Store {
         self.revision + 1
     }
 
-    /// Completes a command that has changed keys: the changes become a revision.
+    /// Increments the revision, and records the key changes of a command under it in the history.
     fn commit(&mut self, events: impl Into<KeyChanges>) {
         self.revision += 1;
         self.history.push(events, &self.settings);
@@ -191,7 +196,8 @@ impl Store {
     fn delete(&mut self, keys: &KeyRange, events: &mut Vec<KeyChange>) {
         let leases = &mut self.leases;
         self.keys.delete(keys, |item| {
-            // Otherwise the end of the lease would delete a later key of this name.
+            // Detach the key from its lease, or the lease's expiry would delete a later key with
+            // the same name.
             leases.move_key(item.key(), item.metadata().lease, 0);
             events.push(KeyChange {
                 before: Some(item),
@@ -200,8 +206,9 @@ impl Store {
         });
     }
 
-    /// Reads keys. The reply has at most `reply_bytes_max` bytes of key-values, but at least one
-    /// key-value if there is one. Values are shared, not copied.
+    /// Executes a range read, and gets evicted values from `fetch`. The reply has at most
+    /// `reply_bytes_max` bytes of key-values, but at least one key-value if there is one. Values
+    /// are shared, not copied.
     ///
     /// The time depends on the number of returned keys. At an older revision it also depends on the
     /// number of changes in the range since then.
@@ -227,7 +234,8 @@ impl Store {
         Ok(answer(query, items, count as u64, reply_bytes_max, fetch))
     }
 
-    /// Like [`query_with`](Self::query_with), but waits for the disk if values are evicted.
+    /// Like [`query_with_fetch`](Self::query_with_fetch), but reads evicted values from the disk,
+    /// and blocks meanwhile.
     ///
     /// # Errors
     /// If the revision is not in memory, or does not exist yet.
@@ -242,8 +250,9 @@ impl Store {
         self.query_with(query, reply_bytes_max, &mut fetch_or_panic)
     }
 
-    /// The items whose evicted values the command in a log entry reads, in this order. Load the
-    /// first ones and ask again, because they may decide which others it reads.
+    /// The items whose evicted values the command in a log entry reads, in the order of the reads.
+    /// Load the first values and call this again, because they may decide which other values the
+    /// command reads.
     pub fn evicted_for(&self, command: &Bytes) -> Vec<Item> {
         let operation = operation_of(command);
         let fetch_values = |operation: Operation| {
@@ -256,18 +265,20 @@ impl Store {
         items
     }
 
-    /// The error for a key whose present value is [lost](Item::lost_value).
+    /// The error for a read of `key`, if its current value is [lost](Item::lost_value) to
+    /// corruption.
     pub fn lost_value(&self, key: &[u8]) -> Option<LostValue> {
         self.keys.item(key)?.lost_value()
     }
 
-    /// The first of these keys whose value is lost, and which the command in a log entry may read.
-    /// Both branches of a transaction count, because earlier commands may decide which one runs.
+    /// The error for the first of `keys` whose value is lost, and which the command in a log entry
+    /// may read. Both branches of a transaction count, because earlier commands may decide which
+    /// one runs.
     pub fn lost_value_for(&self, command: &Bytes, keys: &BTreeSet<Bytes>) -> Option<LostValue> {
         let operation = operation_of(command)?;
 
         let mut lost = None;
-        // A command needs the right to read every value that it may read.
+        // The read permissions that a command requires cover every value that it may read.
         let _ = need::of_operation(&operation, &mut |need| {
             if let (Need::Read(read), None) = (need, &lost) {
                 let range = read.to_range();
@@ -280,7 +291,7 @@ impl Store {
         lost
     }
 
-    /// The item of a key.
+    /// The current item of a key: its value and metadata. `None` if the key does not exist.
     pub fn item(&self, key: &[u8]) -> Option<&Item> {
         self.keys.item(key)
     }
@@ -296,13 +307,13 @@ impl Store {
         self.history.oldest()
     }
 
-    /// The changes that are in memory.
+    /// The part of the revision history that is in memory.
     #[must_use]
     pub fn history(&self) -> &History {
         &self.history
     }
 
-    /// Keeps the changes that leave the replicated state in memory, until
+    /// Makes old revisions stay in memory after they leave the replicated state, until
     /// [`release_history`](Self::release_history) is called for them.
     pub fn keep_history(&mut self) {
         self.history.keeps = true;
@@ -313,32 +324,36 @@ impl Store {
         self.history.release(before)
     }
 
-    /// Describes a lease. Lists its keys after `after`, up to about this many bytes.
+    /// Describes a lease, and lists its keys after `after`, up to about `bytes_max` bytes.
     #[must_use]
     pub fn lease(&self, lease: LeaseId, after: &Bytes, bytes_max: usize) -> Option<LeaseInfo> {
         self.lease_for(ADMIN.as_bytes(), lease, after, bytes_max)
     }
 
-    /// The leases with a higher id, in ascending order, each with its time to live in milliseconds.
+    /// The leases with an id above `after`, in ascending order, each with its time to live in
+    /// milliseconds.
     pub fn leases(&self, after: LeaseId) -> impl Iterator<Item = (LeaseId, u64)> + use<'_> {
         self.leases_for(ADMIN.as_bytes(), after)
     }
 
-    /// Advances the leader's clock by `elapsed_ms` milliseconds, and returns commands to propose.
-    /// They end expired leases, and record the remaining times of long ones. `leading` is the term
-    /// in which this node leads, if it has applied an entry of that term.
+    /// Advances the lease clock by `elapsed_ms` milliseconds, and returns the commands to propose.
+    /// They remove expired leases, and checkpoint the remaining times of long leases. `leading` is
+    /// the term in which this node leads, if it has applied an entry of that term.
     #[must_use]
     pub fn tick(&mut self, leading: Option<Term>, elapsed_ms: u32) -> Vec<Operation> {
         let due = self.lessor.tick(leading, elapsed_ms, &self.leases);
-        // The time is only for the counts of refused requests.
+        // The rules need the time only to date the requests that enabled authentication would
+        // reject.
         if !self.rules.is_idle() {
             self.rules.pass_time(self.lessor.now_ms());
         }
 
-        // After the tick, because that may begin or end the leadership.
+        // Handle removed users after the lessor's tick, which notices a change of leadership.
         self.lessor.end_removed(&self.leases, &self.rules);
-        let checkpoint = self.lessor.next_checkpoint(&self.leases);
-        let checkpoint = checkpoint.map(Operation::LeaseCheckpoint);
+        let checkpoint = self
+            .lessor
+            .next_checkpoint(&self.leases)
+            .map(Operation::LeaseCheckpoint);
 
         let expire = |leases: Vec<LeaseId>| {
             let granted_until = self.leases.granted_until(leases.iter().copied());
@@ -355,16 +370,17 @@ impl Store {
     /// Renewals are not replicated. A new leader restarts the lease with its full time.
     ///
     /// # Errors
-    /// [`KvError::NoSuchLease`], or [`RequestError::ReadFailed`] if this node does not track
-    /// the leases in that term yet. [`RequestError::Busy`] if the state contains a shorter
-    /// remaining time, or the end of the lease is proposed. Then try again after the next command,
-    /// because [`tick`](Self::tick) returns one that changes this.
+    /// [`KvError::NoSuchLease`], or [`RequestError::ReadFailed`] if this node does not track the
+    /// leases in that term yet. [`RequestError::Busy`] if the state contains a shorter remaining
+    /// time, or the expiry of the lease is proposed. Then try again after the next command, because
+    /// [`tick`](Self::tick) returns a command that resolves both cases.
     pub fn keep_alive(&mut self, lease: LeaseId, leading: Term) -> Result<u64, RequestError> {
         let found = self
             .leases
             .get(lease)
             .ok_or(RequestError::App(KvError::NoSuchLease))?;
-        // The end times belong to one term. After it, another leader may have renewed leases.
+        // Lease deadlines are valid for one term. In a later term, another leader may have renewed
+        // leases.
         if self.lessor.leading() != Some(leading) {
             return Err(RequestError::ReadFailed);
         }
@@ -409,7 +425,7 @@ impl Store {
         self.keys.len()
     }
 
-    /// The cluster version in force.
+    /// The current cluster version, which decides the formats that the members may use.
     #[must_use]
     pub fn cluster_version(&self) -> u16 {
         self.cluster_version
@@ -460,15 +476,15 @@ impl Store {
 pub struct Settings {
     /// The cluster version of a new cluster. Default 1.
     pub cluster_version: u16,
-    /// The most bytes of key-values in the reply to a command. At least one key-value is always
-    /// allowed. Default 1 MiB.
+    /// The maximum size of the key-values in the reply to a command, in bytes. At least one
+    /// key-value is always allowed. Default 1 MiB.
     pub deleted_bytes_max: u64,
-    /// The most leases. Default 100,000.
+    /// The maximum number of leases. Default 100,000.
     pub leases_max: usize,
     /// Leases with at least this time to live, in milliseconds, keep their remaining time when the
-    /// leader changes. Others start again. Default 5 minutes.
+    /// leader changes. Shorter leases restart with their full time. Default 5 minutes.
     pub long_ttl_ms: u64,
-    /// The most revisions whose changes are part of the state. Default 50,000.
+    /// The maximum number of revisions in the replicated history. Default 50,000.
     pub history_revisions_max: u64,
     /// The most memory for overwritten and deleted key-values in the history, in bytes. A snapshot
     /// needs about the same size for them. The changes of the newest revision are always kept, even

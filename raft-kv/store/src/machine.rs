@@ -1,4 +1,4 @@
-//! The store as a state machine, and inside its sessions.
+//! Implements [`StateMachine`] for the store, and wraps it in client sessions.
 
 use std::io;
 
@@ -21,13 +21,13 @@ use crate::access::need::Need;
 use crate::history::History;
 use crate::{Settings, Store};
 
-/// An empty store with sessions, as nodes replicate it.
+/// Creates an empty store wrapped in client sessions, which is the state that nodes replicate.
 #[must_use]
 pub fn with_sessions(settings: Settings) -> Sessions<Store> {
     Sessions::new(Store::new(settings), SessionSettings::default())
 }
 
-/// Decodes the reply of the store, or returns that of the session.
+/// Decodes the outcome of a log entry into the store's reply, or the session layer's reply.
 ///
 /// # Errors
 /// If another state machine has encoded the reply.
@@ -38,7 +38,7 @@ pub fn decode_reply(outcome: &EntryReply) -> Result<Reply, DecodeError> {
     }
 }
 
-/// What a store with sessions can do, beyond other state machines with sessions.
+/// Methods of `Sessions<Store>` that other state machines with sessions do not have.
 pub trait StoreSessions {
     /// Encodes and applies a command, and decodes the reply.
     ///
@@ -49,10 +49,10 @@ pub trait StoreSessions {
     /// If `at` is not the entry after the last applied one.
     fn apply_command(&mut self, at: LogId, command: &Command) -> Result<Reply, ApplyError>;
 
-    /// Turns this into the initial state of a new cluster, after its entry `at`. Raises the
-    /// revision by `jump`, so that no revision of the old cluster can refer to another state. Keys
-    /// keep their revisions. All sessions end, so a retry from the old cluster is never applied
-    /// again.
+    /// Turns the store into the initial state of a new cluster, whose last applied entry is `at`.
+    /// Increases the revision by `jump`, so that no revision of the old cluster can refer to
+    /// another state. Keys keep their revisions. All sessions end, so a retry from the old cluster
+    /// is never applied again.
     ///
     /// # Errors
     /// If the index or the revision would be too high, or `at` is not after the last
@@ -76,7 +76,7 @@ impl StoreSessions for Sessions<Store> {
         self.revision = revision;
         // Clients of the old cluster must not continue their watches and reads here.
         self.history = History::beginning_at(revision);
-        // They are about the members of the old cluster.
+        // The alarms refer to the members of the old cluster.
         self.alarms.clear();
         self.full = None;
         self.restart_at(at);
@@ -109,8 +109,10 @@ impl StateMachine for Store {
     }
 
     fn tick(&mut self, leading: Option<Term>, elapsed_ms: u32) -> Vec<Bytes> {
-        let expired = Store::tick(self, leading, elapsed_ms).into_iter();
-        expired.map(|expire| packed::pack_whole(&expire)).collect()
+        Store::tick(self, leading, elapsed_ms)
+            .into_iter()
+            .map(|operation| packed::pack_whole(&operation))
+            .collect()
     }
 
     fn state_hash(&self) -> Option<u64> {
@@ -134,13 +136,13 @@ impl StateMachine for Store {
 }
 
 impl Store {
-    /// Raises the revision of a restored store to at least this one, and discards the history.
+    /// Advances the revision of a restored store to at least `revision`, and discards the history.
     pub fn skip_to(&mut self, revision: Revision) {
         self.revision = self.revision.max(revision);
         self.discard_history();
     }
 
-    /// Loads the keys of the operations that are applied next into the processor's caches.
+    /// Prefetches the keys of the operations that are applied next into the CPU caches.
     pub fn prefetch<'a>(&self, operations: impl Iterator<Item = &'a [u8]>) {
         let keys: Vec<&[u8]> = operations.filter_map(wire::key_put).collect();
         // A single command gains nothing, because it waits for memory anyway.
@@ -161,7 +163,8 @@ impl Hosted for Store {
     ) -> Result<Encoded, ApplyError> {
         let operation: Operation = packed::unpack("operation", operation, PARTS_MAX)
             .map_err(|error| ApplyError(format!("entry {at}: {error}")))?;
-        // Checked before anything changes, so a newer release can continue at this entry.
+        // Check the version before anything changes, so that a newer release can resume at this
+        // entry.
         if let Operation::SetClusterVersion(SetClusterVersion { version, release }) = &operation
             && *version > self.version_max
         {
@@ -176,7 +179,7 @@ impl Hosted for Store {
     }
 
     fn admits(&self, user: &[u8], compares: bool) -> bool {
-        // It lets every node hash its whole state, which may take long.
+        // A divergence check needs an admin, because it makes every node hash its whole state.
         let need = if compares {
             Need::Admin
         } else {

@@ -1,4 +1,4 @@
-//! Reads of keys, at the current or at an older revision.
+//! Executes range reads at the current or an older revision, with sorting, filters and limits.
 
 use std::borrow::Borrow;
 use std::cmp::Ordering;
@@ -13,14 +13,15 @@ use super::large_value::Fetch;
 use super::value_order::sort_by_value;
 use crate::Store;
 
-/// Sorting values can take as long as visiting this number of keys, even if there are few. It takes
-/// longer only on the thread for long reads, because transactions have a limit.
+/// The estimated cost of sorting by value, as a number of visited keys. Even a few values can take
+/// that long. Sorting takes longer only on the thread for long reads, because transactions have a
+/// limit.
 const SORTED_VALUES: usize = 4096;
 
 /// The most keys that a query may sort or filter.
 pub const SORTED_MAX: usize = 100_000;
 
-/// Answers a query about the current keys. The reply has at most `reply_bytes_max` bytes of
+/// Executes a query on the current keys. The reply has at most `reply_bytes_max` bytes of
 /// key-values, but at least one key-value if there is one.
 pub(super) fn query(
     keys: &Keys,
@@ -38,14 +39,14 @@ pub(super) fn query(
 }
 
 impl Store {
-    /// About how many keys and changes the answer to a query visits. Finding that out takes no more
-    /// time than a few lookups.
+    /// Estimates how many keys and changes a query visits. The estimate takes no more time than a
+    /// few lookups.
     #[must_use]
     pub fn visited_by(&self, query: &Query) -> usize {
         let is_now = query.revision == 0 || query.revision == self.revision;
         match &query.keys {
             KeyRange::Key(_) if is_now => return 1,
-            // The changes since then, which may be in files.
+            // A read at an older revision visits all later changes, which may be in files.
             _ if !is_now => return usize::MAX,
             keys if range_ends(keys).is_none() => return 0,
             _ => {}
@@ -72,8 +73,8 @@ impl Store {
         query.looks_at_all() && count() > SORTED_MAX
     }
 
-    /// The number of keys that the range of a query had at a revision, and their items as
-    /// [`answer`] needs them. All changes after the revision must be in memory.
+    /// The number of keys that the range of a query had at a revision, and their items in the order
+    /// that [`build_query_reply`] needs. All changes after the revision must be in memory.
     pub fn items_at(
         &self,
         revision: Revision,
@@ -84,7 +85,7 @@ impl Store {
         let changed = past.keys().filter(is_current).count();
         let other: Vec<&Item> = past.values().flatten().copied().collect();
 
-        // Replace the changed keys of today by those that existed at the revision.
+        // Replace the keys that have changed since the revision by those that existed then.
         let current = self.keys.range(&query.keys);
         let count = current.len() - changed + other.len();
 
@@ -104,8 +105,8 @@ pub(super) fn sorts_values(query: &Query) -> bool {
     !query.count_only && query.sort_by == SortBy::Value
 }
 
-/// Answers a query from two sorted sequences, which have no key in common. `count` is the number of
-/// their keys.
+/// Executes a query on two sorted sequences of items, which have no key in common. `count` is their
+/// total number of keys.
 pub(super) fn query_merged<'a>(
     one: impl DoubleEndedIterator<Item = &'a Item>,
     other: impl DoubleEndedIterator<Item = &'a Item>,
@@ -161,8 +162,8 @@ where
     }
 }
 
-/// Answers from the items of a query's range, in the order of their keys. `count` is their number.
-/// Takes no more of them than the reply needs.
+/// Builds the reply to a query from the items of its range, which are in the order of their keys.
+/// `count` is their number. Consumes no more items than the reply needs.
 pub fn answer(
     query: &Query,
     range: impl Iterator<Item = impl Borrow<Item>>,
@@ -178,7 +179,7 @@ pub fn answer(
         };
     }
 
-    // 0 means no limit. The reply has a limit of its own in any case.
+    // A limit of 0 means that the query has none. The reply has a limit of its own in any case.
     let limit = match usize::try_from(query.limit) {
         Ok(0) | Err(_) => KEY_VALUES_MAX,
         Ok(limit) => limit.min(KEY_VALUES_MAX),
@@ -212,7 +213,8 @@ pub fn answer(
 /// Sorts items, which are in the order of their keys, by the query's field. Returns the first
 /// `limit` items, and one more if there is one.
 fn sort<'a>(items: Vec<&'a Item>, query: &Query, limit: usize, fetch: Fetch<'_>) -> Vec<&'a Item> {
-    // The node loop answers reads of one key itself, and would lack an evicted value.
+    // Do not fetch the value of a single key: the node loop serves such reads itself, and would
+    // lack an evicted value.
     if items.len() < 2 {
         return items;
     }
@@ -251,13 +253,14 @@ fn sort<'a>(items: Vec<&'a Item>, query: &Query, limit: usize, fetch: Fetch<'_>)
     }
     sorted.sort_unstable();
 
-    let sorted = sorted.into_iter();
     sorted
+        .into_iter()
         .filter_map(|(_, at)| items.get(at).copied())
         .collect()
 }
 
-/// Copies items until a limit is reached. Returns whether there are more.
+/// Converts items into key-values until the count or size limit is reached. Also returns whether
+/// more items remain.
 fn gather(
     items: impl Iterator<Item = impl Borrow<Item>>,
     keys_only: bool,
@@ -287,7 +290,8 @@ fn gather(
         let value_bytes = if keys_only { 0 } else { borrowed.value_len() };
         bytes += borrowed.key().len() + value_bytes + KEY_VALUE_OVERHEAD_BYTES;
 
-        // The first one is returned in any case. Otherwise a client could never read past it.
+        // The first item is returned even if it is too large. Otherwise a client could never read
+        // past it.
         more = taken.len() == limit || (bytes > bytes_max && !taken.is_empty());
         if more {
             break;

@@ -1,4 +1,5 @@
-//! Reads a backup back while it is written. Clients such as `etcdctl` cannot verify it.
+//! Verifies a backup by decoding it while it is written. Clients such as `etcdctl` cannot verify
+//! it.
 //!
 //! The store may be larger than the memory. So the bytes go to another thread, which keeps no
 //! second copy of the items.
@@ -42,7 +43,7 @@ mod tests {
     use super::*;
     use crate::{Settings, with_sessions};
 
-    /// Its backup is larger than the chunks between the threads.
+    /// A store whose backup is larger than the chunks that pass between the threads.
     fn store() -> Sessions<Store> {
         let mut store = with_sessions(Settings::default());
         for key in ["a", "b"] {

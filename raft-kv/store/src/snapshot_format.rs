@@ -64,7 +64,7 @@
 //! | 3 | 1 | 1 if the store is [full](#full), otherwise 0 |
 //! | 4 | 2 | current cluster version; not below the one at 6 |
 //! | 6 | 2 | settings: first cluster version of this cluster |
-//! | 8 | *n* | name of the release whose leader raised the cluster version, UTF-8 |
+//! | 8 | *n* | name of the release whose leader upgraded the cluster version, UTF-8 |
 //! | 8 + *n* | 8 | settings: bytes of key-values in a reply at most |
 //! | 16 + *n* | 8 | settings: leases at most |
 //! | 24 + *n* | 8 | settings: shortest time to live of leases that keep their remaining time when the leader changes, in milliseconds |
@@ -146,20 +146,20 @@
 //!
 //! | Bytes | What |
 //! |---|---|
-//! | 1 | place of the old key-value |
-//! | 1 | place of the new key-value |
+//! | 1 | tag of the old key-value |
+//! | 1 | tag of the new key-value |
 //! | 4 | length of the key, *k* |
 //! | *k* | key |
-//! | 37 and more each | those of the two key-values whose place is *here*, in this order |
+//! | 37 and more each | those of the two key-values whose tag is *here*, in this order |
 //!
-//! The *place* is 0 for no key-value, 1 for *here*, and 2 for *elsewhere*. An old key-value is
+//! The *tag* is 0 for no key-value, 1 for *here*, and 2 for *elsewhere*. An old key-value is
 //! elsewhere if the previous change of the same key in this history left it. A new key-value is
-//! elsewhere if it is among the keys. Place 2 is used whenever it is possible, so no key-value is
+//! elsewhere if it is among the keys. Tag 2 is used whenever it is possible, so no key-value is
 //! in a snapshot twice. A key-value that is *here* consists of create revision, mod revision,
 //! version, lease (8 bytes each), length of the user's name 1, name, step as above, length of the
 //! value 4, value. The mod revision of a new key-value is the revision of the change.
 //!
-//! The old key-values of the compacted revision have place 3: a compaction has discarded them. For
+//! The old key-values of the compacted revision have tag 3: a compaction has discarded them. For
 //! the hash, such a key-value has its key, no value and no user, and 0 for all numbers.
 //!
 //! ## Checkpoint

@@ -1,22 +1,22 @@
-//! The order of keys by their values.
+//! Sorts the results of a query by value, without comparing long equal prefixes repeatedly.
 
 use std::ops::Range;
 
-/// The number of bytes that are compared at a time.
+/// The number of bytes of two values that are compared at a time.
 const BLOCK_BYTES: usize = 512;
 
-/// Sorts things by their values. Those with equal values keep their order. `part` returns the bytes
-/// of a value in a range, as far as they exist.
+/// Sorts elements by their values, with a stable sort. `value_slice` returns the bytes of an
+/// element's value in a range, as far as they exist.
 ///
-/// Large values can differ only at their end. So this compares their first blocks, then the second
-/// blocks of those whose first ones are equal, and so on. It reads equal blocks a few times, and
-/// not for every comparison of two values.
+/// Large values may differ only at their end. So this function compares their first blocks, then
+/// the second blocks of the values whose first blocks are equal, and so on. It reads equal blocks a
+/// few times, and not for every comparison of two values.
 pub(super) fn sort_by_value<T>(
     things: &mut [T],
     reverse: bool,
     part: impl Fn(&T, Range<usize>) -> &[u8],
 ) {
-    // Things whose values are equal up to an offset.
+    // Each group is a range of elements whose values are equal up to an offset.
     let mut groups = vec![(0..things.len(), 0)];
     while let Some((group, from)) = groups.pop() {
         let mut begin = group.start;
@@ -51,7 +51,7 @@ mod tests {
 
     use super::*;
 
-    /// Otherwise, a read of 50 bytes could take seconds.
+    /// If each comparison read whole values, a read request of 50 bytes could take seconds.
     #[test]
     fn sorting_reads_values_only_a_few_times() {
         const COUNT: usize = 100;

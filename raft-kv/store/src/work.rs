@@ -1,25 +1,25 @@
-//! How much work a command is. The leader uses it to let users take turns.
+//! Estimates how much work a command is, for the leader's fair queueing between users.
 //!
-//! It depends on the length of the command and on the number of keys that it visits, but not on the
-//! size of their values. Large values are shared, not copied or hashed again. Only sorting reads
-//! them, and [`Store::visited_by`] counts that.
+//! The work depends on the length of the command and on the number of keys that it visits, but not
+//! on the size of their values. Large values are shared, not copied or hashed again. Only sorting
+//! reads them, and [`Store::visited_by_query`] counts that.
 
 use bytes::Bytes;
 use raft_kv_api::access::has_limited_share;
-use raft_kv_api::wire::{self, packed};
-use raft_kv_api::{Condition, KeyRange, Operation, PARTS_MAX, Query, Revoke, Step, Transaction};
+use raft_kv_api::wire;
+use raft_kv_api::{Condition, KeyRange, Operation, Query, Revoke, Step, Transaction};
 
-use super::Store;
+use super::{Store, operation_of};
 
-/// A larger command may be long, even if it sets only one key.
+/// A command above this size, in bytes, may be long-running, even if it sets only one key.
 const SHORT_BYTES: usize = 1024;
-/// A put with more conditions may be long. Each looks up a key.
+/// A put with more conditions than this may be long-running, because each condition looks up a key.
 const SHORT_CONDITIONS: usize = 8;
 /// Replicating this number of bytes is about as much work as writing a key.
 const BYTES_PER_KEY: usize = 256;
 
-/// The user of a command that may be much work. None if the command is certainly short, or if its
-/// user has no limited share.
+/// The user of a command that may be long-running. `None` if the command is certainly short, or if
+/// its user is exempt from fair shares.
 #[must_use]
 pub fn user_if_long(command: &Bytes) -> Option<&[u8]> {
     let (sender, operation) = wire::split_command(command).ok()?;
@@ -30,14 +30,10 @@ pub fn user_if_long(command: &Bytes) -> Option<&[u8]> {
 }
 
 impl Store {
-    /// About how many keys a command reads and writes. A transaction counts with both branches.
+    /// Estimates how many keys a command reads and writes. Both branches of a transaction count.
     #[must_use]
     pub fn work_of(&self, command: &Bytes) -> usize {
-        let operation = wire::split_command(command).ok();
-        let operation = operation
-            .and_then(|(_, operation)| packed::unpack("operation", &operation?, PARTS_MAX).ok());
-
-        let keys = match operation {
+        let keys = match operation_of(command) {
             Some(Operation::Put(_, conditions)) => 1 + conditions.len(),
             Some(Operation::Delete(delete, conditions)) => {
                 conditions.len() + self.keys_in(delete.keys)

@@ -1,4 +1,4 @@
-//! Admission: invalid commands are refused before they are proposed.
+//! Validation: invalid commands are rejected before they are proposed.
 
 use bytes::Bytes;
 use raft_kv_api::*;

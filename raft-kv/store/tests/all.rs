@@ -1,5 +1,5 @@
-//! The tests of the store. They are one program, because linking a program for each file would take
-//! long. `snapshot_hostile` is a separate one, because it measures the memory of its process.
+//! The tests of the store. They are one binary, because linking a binary for each file would take
+//! long. `snapshot_hostile` is a separate binary, because it measures its process's memory.
 #![allow(
     clippy::unwrap_used,
     clippy::indexing_slicing,

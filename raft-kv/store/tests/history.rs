@@ -142,8 +142,12 @@ impl Client {
                 .copied()
         };
         match *deed {
-            Deed::Put(key, value) => drop(self.run(put(&name(key), &value.to_string()))),
-            Deed::Delete(key) => drop(self.run(delete(prefix(name(key).as_bytes())))),
+            Deed::Put(key, value) => {
+                self.run(put(&name(key), &value.to_string()));
+            }
+            Deed::Delete(key) => {
+                self.run(delete(prefix(name(key).as_bytes())));
+            }
             Deed::Both(a, b, value) => {
                 let steps = vec![
                     step_delete(&name(a)),

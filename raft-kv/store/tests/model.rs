@@ -63,7 +63,7 @@ impl Model {
         if let Some(reply) = session.carried_out.get(&command.sequence) {
             return reply.clone();
         }
-        // All refused numbers and those between them stay refused, until the client has
+        // All rejected numbers and those between them stay rejected, until the client has
         // acknowledged them.
         let refused = &mut session.refused;
         if refused.iter().all(|&sequence| sequence < oldest) {
@@ -135,8 +135,9 @@ impl Model {
                     .filter(|kv| within(keys, &kv.key))
                     .cloned()
                     .collect();
-                gone.iter()
-                    .for_each(|kv| drop(self.keys.remove(&kv.key[..])));
+                for kv in &gone {
+                    self.keys.remove(&kv.key[..]);
+                }
                 self.revision += u64::from(!gone.is_empty());
                 CommandReply::Deleted(DeleteReply {
                     count: gone.len() as u64,
@@ -246,7 +247,7 @@ proptest! {
             let carried_out = machine.store.revision() - before;
             let answers = answers.entry((command.session, command.sequence)).or_default();
             if carried_out > 0 {
-                prop_assert_eq!(&answers[..], [], "it was answered before it was carried out");
+                prop_assert_eq!(&answers[..], [], "a command had a reply before it was executed");
                 let Reply::Command(CommandReply::Put(PutReply { revision, .. })) = reply else {
                     panic!("{reply:?}");
                 };

@@ -181,8 +181,8 @@ fn a_command_too_far_ahead_is_refused_permanently() {
     }
     assert_eq!(apply(5, 1), TOO_MANY);
     assert_eq!(apply(8, 1), TOO_MANY);
-    // There is space again. But the client may have reported 5 and 8 as refused, and the refusal of
-    // 6 may still be on its way.
+    // There is space again. But the client may have reported 5 and 8 as rejected, and the rejection
+    // of 6 may still be on its way.
     assert!(done(apply(4, 4)));
     assert_eq!(
         [apply(5, 4), apply(6, 4), apply(7, 4), apply(8, 4)],
@@ -269,7 +269,7 @@ fn a_reply_that_is_too_large_to_keep_is_returned_once() {
         assert_eq!(
             previous.value.len(),
             3000,
-            "the first try is answered in full"
+            "the first try gets the full reply"
         );
     }
     assert!(machine.store.kept_reply_bytes() < 5000 + 1000);

@@ -1,4 +1,4 @@
-//! Snapshots of the store: a restored store equals the original, and invalid snapshots are refused.
+//! Snapshots: a restored store equals the original, and invalid snapshots are rejected.
 
 use std::io::{self, Read, Write};
 
@@ -24,7 +24,9 @@ fn read(mut bytes: &[u8]) -> Result<Store, StoreSnapshotError> {
 
 /// The error for an invalid snapshot.
 fn refusal(bytes: &[u8]) -> String {
-    read(bytes).expect_err("they are refused").to_string()
+    read(bytes)
+        .expect_err("the snapshot is rejected")
+        .to_string()
 }
 
 fn hex(bytes: &[u8]) -> String {

@@ -162,7 +162,7 @@ fn a_transaction_with_a_too_large_reply_changes_nothing() {
         vec![step_delete("b"), step_put("c", "")],
     ];
     for last in too_large {
-        // Compare with a store in which the command is refused before it changes anything.
+        // Compare with a store in which the command is rejected before it changes anything.
         let mut twin = client.of(Machine::from(client.store().clone()));
         let all = KeyRange::Prefix(Bytes::new());
         let refused = CommandReply::Refused(Refusal::ReplyTooLarge);
@@ -455,7 +455,7 @@ fn a_search_of_the_history_ends_after_16_mib_of_keys() {
     assert!(!is_unchanged_since(client.store(), start));
 }
 
-/// A store from a damaged snapshot has no history, so it could take the other branch.
+/// A store from a corrupt snapshot has no history, so it could take the other branch.
 #[test]
 fn a_salvaged_store_stops_at_a_condition_on_its_lost_history() {
     let mut store = Store::new(Settings::default());

@@ -1,4 +1,4 @@
-//! Runs the `raft-kv` program, to its end or as a node.
+//! Test harness that runs the `raft-kv` binary, either to completion or as a node.
 #![allow(dead_code, reason = "not every test file needs all of it")]
 
 use std::io::{BufRead, BufReader};
@@ -18,7 +18,7 @@ pub(crate) fn command() -> Command {
     command
 }
 
-/// Runs the program and returns its output. Fails if the program does not end.
+/// Runs the binary and returns its output. Panics if the process does not exit.
 pub(crate) fn run(arguments: &[&str]) -> Output {
     let child = command().args(arguments).spawn().unwrap();
     finish(child)
@@ -71,7 +71,7 @@ impl Node {
     pub(crate) fn spawn(command: &mut Command) -> Self {
         let mut process = Process::start(command.stdin(Stdio::piped())).unwrap();
         let (sender, lines) = mpsc::channel();
-        // The test may have given it another place for its log.
+        // The test may have redirected standard error.
         if let Some(stderr) = process.stderr.take() {
             let mut lines = BufReader::new(stderr).lines().map_while(Result::ok);
             std::thread::spawn(move || lines.try_for_each(|line| sender.send(line)));
@@ -105,7 +105,7 @@ impl Node {
         self.process.signal(signal).unwrap();
     }
 
-    /// Waits for its end. Returns its exit status, or None if a signal has ended it.
+    /// Waits for the process to exit. Returns its exit status, or None if a signal has ended it.
     pub(crate) fn status(self) -> Option<i32> {
         self.process.finish(WAIT_TIMEOUT).unwrap().status.code()
     }
@@ -144,7 +144,8 @@ pub(crate) fn refused_with(arguments: &[String], status: i32, says: &[&str]) {
 
 /// Runs a command that has to obey the permissions of files, even if root runs the tests.
 ///
-/// It keeps its user, because no other user may be able to reach the temporary directory.
+/// The command keeps the current user, because no other user may be able to reach the temporary
+/// directory.
 pub(crate) fn run_unprivileged(command: &mut Command) -> Output {
     // Capabilities belong to a thread, so the caller keeps its own.
     let child = std::thread::scope(|scope| {

@@ -85,9 +85,10 @@ async fn a_transaction_without_effect_creates_no_revision() {
     let client = client(&cluster);
     client.put("a", "1").await.unwrap();
     let passing = |steps: Transaction| {
-        let steps = steps.then_put("x", "passing");
-        let steps = steps.then_get(KeyRange::Prefix("".into()));
-        steps.then_delete(KeyRange::Key("x".into()))
+        steps
+            .then_put("x", "passing")
+            .then_get(KeyRange::Prefix("".into()))
+            .then_delete(KeyRange::Key("x".into()))
     };
     let revisions = |done: &Transacted| -> Vec<_> {
         let found = done.steps.iter().filter_map(|step| match step {
@@ -98,11 +99,12 @@ async fn a_transaction_without_effect_creates_no_revision() {
     };
     let nothing = passing(client.transaction()).await.unwrap();
     assert_eq!((nothing.revision, revisions(&nothing)), (2, vec![2, 0]));
-    // The refused write created no revision.
+    // The rejected write created no revision.
     assert_eq!(client.put("x", "2").await.unwrap().revision, 3);
     client.delete(KeyRange::Key("x".into())).await.unwrap();
-    let something = passing(client.transaction().then_put("b", "1")).await;
-    let something = something.unwrap();
+    let something = passing(client.transaction().then_put("b", "1"))
+        .await
+        .unwrap();
     assert_eq!(
         (something.revision, revisions(&something)),
         (5, vec![2, 5, 5])
@@ -288,10 +290,11 @@ async fn clients_get_a_lock_in_order_and_tokens_increase() {
         before = lock.token();
         condition = lock.condition();
         client.put("a", "2").if_lock(&lock).await.unwrap();
-        match number {
+        if number == 1 {
             // A dropped lock is released too.
-            1 => drop(lock),
-            _ => assert!(lock.release().await.unwrap()),
+            drop(lock);
+        } else {
+            assert!(lock.release().await.unwrap());
         }
     }
     until(&cluster, |store| store.lease_count() == 0).await;
@@ -342,7 +345,7 @@ async fn a_client_that_stops_waiting_leaves_the_queue() {
     until(&cluster, |store| store.lease_count() == 0).await;
 }
 
-/// When it returns, nothing remains to be done in the background.
+/// When the acquisition returns, no cleanup remains to be done in the background.
 #[tokio::test]
 async fn a_released_lock_has_no_key_left_in_the_queue() {
     ignore_stalls();
@@ -480,7 +483,7 @@ async fn a_late_observer_sees_every_leader() {
     }
 }
 
-/// The history is too short for a client that was slow.
+/// The changes that a slow observer has not received yet are compacted.
 #[tokio::test]
 async fn an_observer_learns_that_leaders_may_be_missing() {
     let cluster = FakeCluster::start(1).await;
@@ -612,9 +615,9 @@ async fn the_error_names_a_key_that_blocks_a_lock_forever() {
     assert_eq!(error, LockError::Blocked { key });
 }
 
-/// A client at the back sends 10 requests: it grants and revokes a lease, enters the queue, reads it
-/// once, and starts and ends three watches. If a client gives up, one other client reads the queue
-/// again.
+/// A client at the back of the queue sends 10 requests: it grants and revokes a lease, enters the
+/// queue, reads it once, and starts and ends three watches. If a client gives up, one other client
+/// reads the queue again.
 #[tokio::test]
 #[ignore = "slow; use cargo xtask test"]
 async fn a_thousand_contenders_send_a_bounded_number_of_requests_each() {

@@ -12,7 +12,8 @@ use xtask_fixtures::clock::ignore_stalls;
 
 use super::HASTY;
 
-/// Has the keys `a` to `e`, of which two fit into a reply. Their values are in the order `caebd`.
+/// Starts a cluster with the keys `a` to `e`, of which two fit into a reply. Their values are in
+/// the order `caebd`.
 async fn filled() -> (FakeCluster, Client) {
     let cluster = FakeCluster::start(1).await;
     let client = super::client(&cluster);

@@ -1,4 +1,4 @@
-//! Locks with a limit above 1, with a fake cluster.
+//! Semaphores (locks with a limit above 1), with a fake cluster.
 
 use std::collections::VecDeque;
 

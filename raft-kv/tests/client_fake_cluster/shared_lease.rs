@@ -136,7 +136,7 @@ async fn a_release_that_has_failed_is_repeated() {
     let _ = soon(waiter).await.unwrap().unwrap();
 }
 
-/// The lease lives on, so a key that nobody deletes would block the lock.
+/// The shared lease stays alive, so a key that is never deleted would block the lock.
 #[tokio::test]
 async fn a_key_that_arrives_after_its_caller_has_gone_is_deleted() {
     let (cluster, client, lease) = start().await;

@@ -46,7 +46,7 @@ async fn requests_over_tls_need_a_certificate() {
         assert_eq!(refused["code"], 3, "{refused}");
         let written = post(&put, &[&ca, &cert, &key], &body);
         assert_eq!(written["header"]["revision"], "2", "{written}");
-        // Clients use these addresses from then on.
+        // Clients switch to the listed addresses, so these must use HTTPS.
         let members = post(&list, &[&ca, &cert, &key], &json!({}));
         let address = members["members"][0]["clientURLs"][0].as_str().unwrap();
         assert!(address.starts_with("https://"), "{members}");

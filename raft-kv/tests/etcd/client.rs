@@ -1,4 +1,4 @@
-//! A small JSON client for the etcd API. It checks how the answers come, too.
+//! A small JSON client for the etcd API. It also checks how responses are split into HTTP chunks.
 
 use std::io::{BufRead, BufReader, ErrorKind, Read, Write};
 use std::net::TcpStream;
@@ -19,7 +19,7 @@ impl Etcd {
         Http::plain(&self.address)
     }
 
-    /// Sends a request, and returns the status and the answer.
+    /// Sends a request, and returns the status and the response.
     pub(crate) fn post(&self, path: &str, body: &str) -> (u16, Value) {
         let response = self.http().post(&format!("/v3/{path}"), body).unwrap();
         let text = response.text();
@@ -63,7 +63,7 @@ impl Etcd {
     }
 }
 
-/// The answers of a stream.
+/// The responses of a streaming call.
 ///
 /// It uses a socket, because it checks the boundaries of HTTP chunks, which a library hides.
 pub(crate) struct Stream(BufReader<TcpStream>);
@@ -87,7 +87,7 @@ impl Stream {
         self.0.get_ref().local_addr().unwrap().port()
     }
 
-    /// Ends the request. The answer goes on.
+    /// Ends the request body. The response continues.
     pub(crate) fn end_request(&mut self) {
         self.0.get_mut().write_all(b"0\r\n\r\n").unwrap();
     }
@@ -97,7 +97,7 @@ impl Stream {
         self.within(WAIT_TIMEOUT).expect("a message in time")
     }
 
-    /// The next message; none if there is none within this time, or if the answer has ended.
+    /// The next message; none if there is none within this time, or if the response has ended.
     pub(crate) fn within(&mut self, time: Duration) -> Option<Value> {
         socket_timeout(&self.0, time);
         while let Err(error) = self.0.fill_buf() {
@@ -111,7 +111,7 @@ impl Stream {
         self.0.read_line(&mut size).unwrap();
         let size = usize::from_str_radix(size.trim_end(), 16).expect(&size);
         if size == 0 {
-            // The answer has ended.
+            // The response has ended.
             return None;
         }
         let mut chunk = vec![0; size + 2];
@@ -119,8 +119,8 @@ impl Stream {
         Some(serde_json::from_slice(&chunk).expect("one document in a chunk"))
     }
 
-    /// This number of events, from as many messages as needed. All events of a revision must come
-    /// in one message.
+    /// Reads `count` events, from as many messages as needed. All events of a revision must come in
+    /// one message.
     pub(crate) fn events(&mut self, count: usize) -> Vec<Value> {
         let mut events = Vec::new();
         let mut last = 0;
@@ -154,7 +154,7 @@ pub(crate) fn b64(text: &str) -> String {
     BASE64_STANDARD.encode(text.as_bytes())
 }
 
-/// A 64-bit number in an answer. JSON leaves out 0.
+/// Parses a 64-bit number in a response. etcd's JSON omits 0.
 pub(crate) fn number(value: &Value) -> u64 {
     value.as_str().map_or(0, |text| text.parse().unwrap())
 }

@@ -1,9 +1,9 @@
-//! Sends the requests in `conformance.txt`, and compares the answers with those of etcd 3.5.1, from
-//! which the file was recorded. Only what `docs/etcd.md` lists differs, and the watch from a
-//! negative revision, whose answer is that of etcd 3.7.
+//! Sends the requests in `conformance.txt`, and compares the responses with those of etcd 3.5.1,
+//! from which the file was recorded. Only what `docs/etcd.md` lists differs, and the watch from a
+//! negative revision, whose response is that of etcd 3.7.
 //!
 //! A line without indentation names a case. A line with two spaces is a request, and one with four
-//! spaces is its answer, if it matters. All of them use short forms:
+//! spaces is its response, if it matters. All of them use short forms:
 //!
 //! - Keys and values are text instead of base64. `~` is the prefix of the case, and `x*N` repeats a
 //!   character.
@@ -66,8 +66,9 @@ fn run(etcd: &Etcd) -> String {
             case = Case::begin(etcd, line);
             continue;
         };
-        let expected = lines.next_if(|line| line.starts_with("    "));
-        let expected = expected.map(str::trim_start);
+        let expected = lines
+            .next_if(|line| line.starts_with("    "))
+            .map(str::trim_start);
         let found = case.send(request, expected);
         if let Some(expected) = expected
             && found != expected
@@ -83,7 +84,7 @@ struct Case<'a> {
     etcd: &'a Etcd,
     name: &'a str,
     prefix: String,
-    /// The revision at the start.
+    /// The revision at the start of the case.
     base: u64,
     leases: Vec<String>,
     streams: Vec<Stream>,
@@ -101,7 +102,7 @@ impl<'a> Case<'a> {
         }
     }
 
-    /// Deletes what the case has left.
+    /// Deletes the leases and keys that the case has left.
     fn end(&self) {
         let leases = self.etcd.ok("lease/leases", json!({}));
         for lease in leases["leases"].as_array().unwrap_or(&Vec::new()) {
@@ -111,7 +112,7 @@ impl<'a> Case<'a> {
         self.etcd.ok("kv/deleterange", all);
     }
 
-    /// Sends a request, and returns the short form of the answer.
+    /// Sends a request, and returns the short form of the response.
     fn send(&mut self, request: &str, expected: Option<&str>) -> String {
         let (path, body) = request.split_once(' ').unwrap_or((request, ""));
         match path {
@@ -161,7 +162,7 @@ impl<'a> Case<'a> {
         format!("{status} {} {text}", answer["code"])
     }
 
-    /// The request for a short form. What is no document is sent as it is.
+    /// Expands the short form of a request. A body that is not a JSON object is sent unchanged.
     fn long_text(&self, body: &str) -> String {
         match serde_json::from_str(body) {
             Ok(body @ Value::Object(_)) => self.long("", &body).to_string(),
@@ -219,8 +220,8 @@ impl<'a> Case<'a> {
                 revision => format!("+{}", revision.cast_signed() - self.base.cast_signed()).into(),
             },
             Value::String(lease) if LEASES.contains(&field) => {
-                let nth = self.leases.iter().position(|known| known == lease);
-                let nth = nth.unwrap_or_else(|| {
+                let position = self.leases.iter().position(|known| known == lease);
+                let nth = position.unwrap_or_else(|| {
                     self.leases.push(lease.clone());
                     self.leases.len() - 1
                 });
@@ -240,7 +241,7 @@ impl<'a> Case<'a> {
         }
         let mut short = Map::new();
         for (name, value) in fields {
-            // The remaining time changes.
+            // Omit the remaining time of a lease, because it changes.
             if name != "TTL" || !fields.contains_key("grantedTTL") {
                 short.insert(name.clone(), self.short(Some(name), value));
             }

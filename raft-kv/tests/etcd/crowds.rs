@@ -1,4 +1,4 @@
-//! Crowds of etcd's clients, at real processes with default settings. `docs/flow-control.md` has
+//! Load from many etcd clients, on real processes with default settings. `docs/flow-control.md` has
 //! the rules that these tests check.
 
 use std::cell::Cell;
@@ -26,7 +26,7 @@ pub(super) const KEEP_ALIVE: &str = "etcdserverpb.Lease/LeaseKeepAlive";
 pub(super) const A_MINUTE: [(&str, &str); 1] = [("grpc-timeout", "60S")];
 
 pub(super) const LARGE_BYTES: usize = 1_000_000;
-/// The window of a client that reads slowly, in bytes.
+/// The HTTP/2 flow-control window of a client that reads slowly, in bytes.
 pub(super) const SMALL_WINDOW: u32 = 4096;
 
 pub(super) fn put_request(key: &str, bytes: usize) -> PutRequest {
@@ -106,7 +106,7 @@ pub(super) async fn assert_bystander_works(cluster: &Processes) {
         .await;
 }
 
-/// Waits until the metrics and the log show that a budget is short.
+/// Waits until the metrics and the log show that a memory budget is exhausted.
 pub(super) async fn wait_for_shortage(cluster: &Processes, budget: &str) {
     until(async || cluster.budget(1, budget, "shortages_total") > 0).await;
     cluster.says(1, budget);
@@ -125,7 +125,7 @@ async fn renewals_that_arrive_faster_than_they_are_answered_keep_their_connectio
     // A renewal that is open during the pause could reach its time limit.
     stream.next::<LeaseKeepAliveResponse>().await.unwrap();
 
-    // They wait in the socket, so the node finds all of them at once.
+    // The renewals wait in the socket, so the node finds all of them at once.
     let node = cluster.local.node(1).unwrap();
     node.pause().unwrap();
     for _ in 0..RENEWALS {
@@ -195,7 +195,8 @@ async fn renewals_ahead_of_bystander(address: &str) -> usize {
     ahead
 }
 
-/// Otherwise the tests at a distance would have none between a follower and the leader.
+/// If a follower bypassed the forwarder, the multi-region tests would have no latency between it
+/// and the leader.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow; use cargo xtask test"]
 async fn a_follower_passes_writes_on_through_the_forwarder() {
@@ -208,7 +209,7 @@ async fn a_follower_passes_writes_on_through_the_forwarder() {
     assert!(cluster.local.network().passed_to(leader) >= LARGE_BYTES as u64);
 }
 
-/// With a few ranges in each round trip, this would take minutes.
+/// If only a few range reads shared each round trip, this test would take minutes.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow; use cargo xtask test"]
 async fn ranges_share_their_round_trips() {
@@ -262,7 +263,7 @@ async fn a_node_that_is_cut_off_manages_watches_lists_alarms_and_makes_a_backup(
     cluster.says(follower, "may be old");
     assert_eq!(cluster.metric(follower, "raft_kv_last_backup_seconds"), 0);
 
-    // The others do not wait for the silent node either.
+    // The other nodes do not wait for the isolated node either.
     let mut other = Grpc::connect(&cluster.address(leader)).await;
     let method = "etcdserverpb.Maintenance/Alarm";
     let listed: AlarmResponse = (other.one(method, &[], &AlarmRequest::default()).await).unwrap();
@@ -293,7 +294,7 @@ async fn sixteen_thousand_streams_leave_room_for_the_requests_of_their_clients()
     }
     let mut clients = clients.join_all().await;
 
-    // The budget must pay for what the streams really take.
+    // The budget must account for the memory that the streams really use.
     let taken_mib = cluster.resident_mib(1) - memory_before;
     let paid_mib = cluster.budget(1, "etcd_streams", "used_bytes") >> 20;
     assert!(
@@ -328,7 +329,12 @@ async fn slow_watchers_share_the_memory_of_their_events_and_miss_none() {
     let mut versions = Vec::new();
     while versions.last() != Some(&PUTS) {
         let changed: WatchResponse = watchers[0].next().await.unwrap();
-        versions.extend(changed.events.into_iter().map(|it| it.kv.unwrap().version));
+        versions.extend(
+            changed
+                .events
+                .into_iter()
+                .map(|event| event.kv.unwrap().version),
+        );
     }
     assert!(versions.into_iter().eq(1..=PUTS));
 
@@ -398,7 +404,7 @@ async fn a_client_that_is_far_ahead_of_its_answers_loses_only_that_stream() {
         id: grpc.grant().await,
     };
 
-    // More than the window of the node, so that it must read most of them.
+    // Send more than the node's window, so that it must read most of the renewals.
     let mut stream = grpc.call(KEEP_ALIVE, &[], &renewal).await;
     let renewals = Bytes::from(frame(&renewal).repeat(10_000));
     for _ in 0..(12 << 20) / renewals.len() {

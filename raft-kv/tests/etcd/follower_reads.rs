@@ -1,4 +1,4 @@
-//! Followers answer linearizable reads, through both protocols.
+//! Followers serve linearizable reads, through the native protocol and the etcd API.
 
 use std::collections::BTreeSet;
 

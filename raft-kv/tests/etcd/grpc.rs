@@ -32,13 +32,13 @@ use crate::binary::WAIT_TIMEOUT;
 #[derive(Clone)]
 pub(super) struct Grpc(SendRequest<Channel<Bytes>>);
 
-/// An open call. The client can send messages, and the node answers with others.
+/// An open gRPC call, on which the client sends messages and receives responses.
 pub(super) struct Call {
     /// None if the client has ended its request.
     pub(super) requests: Option<Sender<Bytes>>,
     answer: Incoming,
     received: BytesMut,
-    /// The headers of the answer, and then its trailers.
+    /// The headers of the response, and then its trailers.
     pub(super) headers: HeaderMap,
 }
 
@@ -47,7 +47,8 @@ impl Grpc {
         Self::with_window(address, 2 << 20).await
     }
 
-    /// The node can send `bytes` on each stream before the client reads them.
+    /// Connects with a flow-control window: the node can send `bytes` on each stream before the
+    /// client reads them.
     pub(super) async fn with_window(address: &str, bytes: u32) -> Self {
         let stream = TcpStream::connect(address).await.unwrap();
         stream.set_nodelay(true).unwrap();
@@ -98,7 +99,7 @@ impl Grpc {
         }
     }
 
-    /// Sends a request with one message, and waits for the beginning of the answer.
+    /// Sends a request with one message, and waits for the beginning of the response.
     pub(super) async fn begin(&mut self, method: &str, request: &impl Message) -> Call {
         let (mut requests, body) = Channel::new(1);
         requests.send_data(frame(request)).await.unwrap();
@@ -106,7 +107,8 @@ impl Grpc {
         self.send(method, &[], None, body).await
     }
 
-    /// Sends a request with one message. Returns the answer, or the code and the text of the error.
+    /// Sends a request with one message. Returns the response, or the code and the text of the
+    /// error.
     pub(super) async fn one<A: Message + Default>(
         &mut self,
         method: &str,
@@ -131,7 +133,7 @@ impl Grpc {
 }
 
 impl Call {
-    /// The next message; none at the end of the answer.
+    /// The next message; none at the end of the response.
     pub(super) async fn next<A: Message + Default>(&mut self) -> Option<A> {
         loop {
             if let Some((&[0, a, b, c, d], rest)) = self.received.split_first_chunk() {
@@ -224,7 +226,7 @@ async fn requests_streams_and_errors_work_over_grpc() {
 }
 
 /// The API server of Kubernetes fills its caches with such reads. Together, they exceed the memory
-/// for answers.
+/// budget for responses.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow; use cargo xtask test"]
 async fn lists_of_any_size_show_one_revision() {
@@ -254,7 +256,7 @@ async fn lists_of_any_size_show_one_revision() {
         let mut grpc = Grpc::connect(&client.endpoints()[follower]).await;
         calls.push(grpc.begin("etcdserverpb.KV/Range", &all).await);
     }
-    // The answers have begun, and most of their parts are not read yet.
+    // The responses have begun, and most of their parts are not read yet.
     client.put(key(KEYS - 1), "changed").await.unwrap();
     let check = |found: RangeResponse| {
         assert_eq!(found.header.unwrap().revision, KEYS as i64 + 1);
@@ -354,8 +356,8 @@ async fn a_small_range_is_streamed_as_in_etcd() {
     }
 }
 
-/// Otherwise, a client that loses its connection would resume after a part of the revision. Go's
-/// client drops messages of other watches between fragments.
+/// Without fragments, a client that loses its connection would resume after a part of the revision.
+/// Go's client drops messages of other watches between fragments.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow; use cargo xtask test"]
 async fn a_revision_that_exceeds_a_message_comes_in_fragments() {
@@ -394,7 +396,8 @@ async fn a_revision_that_exceeds_a_message_comes_in_fragments() {
     }
 }
 
-/// Clients ignore a status in the middle of a message, but they repeat a refused stream.
+/// Clients ignore a status in the middle of a message, but they retry after HTTP/2's
+/// `REFUSED_STREAM`.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_list_that_a_compaction_interrupts_is_refused() {
     let (nodes, etcd) = alone().await;
@@ -416,8 +419,8 @@ async fn a_list_that_a_compaction_interrupts_is_refused() {
     assert!(format!("{error:?}").contains("REFUSED_STREAM"), "{error:?}");
 }
 
-/// The unread answers take all memory for answers. Further lists must not wait for it in the place
-/// of writes.
+/// The unread responses exhaust the memory budget for responses. Further lists that wait for it
+/// must not block writes.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow; use cargo xtask test"]
 async fn unread_lists_block_no_write() {
@@ -487,7 +490,7 @@ async fn equal_watches_are_one_for_the_node_and_each_gets_all_events() {
     );
 }
 
-/// Otherwise the streams of closed watches would take all places.
+/// If the streams of closed watches stayed open, they would take all slots.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_stream_without_watches_ends_with_its_requests() {
     let (_nodes, etcd) = alone().await;
@@ -563,7 +566,7 @@ async fn a_stream_that_needs_a_leader_ends_without_one() {
     assert_eq!(watch.headers["grpc-message"], "etcdserver: no leader");
 }
 
-/// Programs ask a node for its state just when the cluster does not work.
+/// Applications ask a node for its status just when the cluster does not work.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn writes_without_a_leader_do_not_block_what_a_node_answers_alone() {
     let mut nodes = crate::nodes::Nodes::start(2).await;
@@ -587,7 +590,7 @@ async fn writes_without_a_leader_do_not_block_what_a_node_answers_alone() {
     for _ in 0..300 {
         waiting.spawn(put("60S"));
     }
-    // When this one has failed, the others have arrived too.
+    // When this put has failed, the others have arrived too.
     put("500m").await;
     assert!(waiting.try_join_next().is_none());
 
@@ -638,7 +641,7 @@ async fn a_watch_ends_with_its_connection() {
     let mut watch = grpc.call(method, &[], &request).await;
     assert!(watch.next::<WatchResponse>().await.unwrap().created);
     open(3).await;
-    // A machine without power closes no connection. So the kernel has to look after it.
+    // A machine without power closes no connection, so the kernel has to send keep-alive probes.
     for watch in &json {
         assert!(has_keep_alive_timer(watch.port()));
     }

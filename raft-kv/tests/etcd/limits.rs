@@ -19,7 +19,7 @@ use crate::http::get;
 use crate::nodes::{Nodes, soon, until};
 use crate::processes::Processes;
 
-/// The most streams of a connection.
+/// The maximum number of streams on a connection.
 const STREAMS_MAX: usize = 1_000;
 
 type Headers = &'static [(&'static str, &'static str)];
@@ -103,7 +103,7 @@ async fn a_message_that_is_too_large_fails_alone() {
     assert!(served.next::<LeaseKeepAliveResponse>().await.unwrap().ttl > 0);
 }
 
-/// The number of requests that the store has answered. A node caches its metrics for a second, so
+/// The number of requests that the store has served. A node caches its metrics for a second, so
 /// only the first call is sure to be up to date.
 fn store_requests(cluster: &Processes) -> usize {
     let metrics = block_in_place(|| get(&cluster.address(1), "/metrics")).body;
@@ -136,10 +136,10 @@ async fn sorted_lists_take_turns_and_are_refused_above_64_mib() {
         lists.spawn(async move { grpc.one::<RangeResponse>(RANGE, &[], &sorted).await.err() });
     }
     let mut bystander = Grpc::connect(&cluster.address(1)).await;
-    // When the first list ends, the others wait for their turns.
+    // When the first list ends, the others wait for their permits.
     let mut refusals = vec![soon(lists.join_next()).await.unwrap().unwrap()];
 
-    // Two keys exceed one reply of the store, so this list needs a turn too.
+    // Two keys exceed one reply of the store, so this list needs a permit too.
     let two_keys = RangeRequest {
         range_end: "l".into(),
         ..get_request("k8")
@@ -148,7 +148,7 @@ async fn sorted_lists_take_turns_and_are_refused_above_64_mib() {
     while let Some(refused) = lists.try_join_next() {
         refusals.push(refused.unwrap());
     }
-    // At the end of a single queue, it would leave only the three lists that run beside it.
+    // Without fair queueing, only the three lists that run beside the bystander's would be left.
     assert!(lists.len() > 4, "it waited for {} lists", refusals.len());
     assert_eq!(served.next::<RangeResponse>().await.unwrap().kvs.len(), 2);
 
@@ -161,7 +161,7 @@ async fn sorted_lists_take_turns_and_are_refused_above_64_mib() {
     }
 
     // A list asks the store to sort, and then reads each key. Only a list that has waited for its
-    // turn reads the first key twice. The bystander adds a few requests.
+    // permit reads the first key twice. The bystander adds a few requests.
     let without_waiting = requests_before + LISTS * (1 + KEYS);
     until(async || store_requests(&cluster) >= without_waiting + LISTS / 2).await;
 }
@@ -186,7 +186,7 @@ async fn streams_beyond_their_budget_are_refused() {
 
     assert_bystander_works(&cluster).await;
 
-    // The refused client can still send requests, and the open streams work.
+    // The rejected client can still send requests, and the open streams work.
     let id = soon(grpc.grant()).await;
     let open = streams.last_mut().unwrap();
     open.send(frame(&LeaseKeepAliveRequest { id })).await;

@@ -1,4 +1,4 @@
-//! What the lock and election services do with the key of a call that ends without the lock.
+//! Cleanup in etcd's lock and election services: the key of a call that ends without the lock.
 
 use std::time::Duration;
 

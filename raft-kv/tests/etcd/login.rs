@@ -1,4 +1,4 @@
-//! Users of the store in the etcd API, over TLS.
+//! Authentication, users and roles in the etcd API, over TLS.
 
 use std::fs;
 use std::io::{BufRead, BufReader};
@@ -33,7 +33,7 @@ impl Curl {
         }
     }
 
-    /// With the certificate in a directory.
+    /// Returns a client that uses the certificate in `dir`.
     fn certified(&self, dir: &Path) -> Self {
         let file = |name| dir.join(name).display().to_string();
         let arguments = [
@@ -47,7 +47,7 @@ impl Curl {
         }
     }
 
-    /// Without a certificate, and with a token if there is one.
+    /// Returns a client without a certificate, which sends `token` if there is one.
     fn with_token(&self, ca: &Path, token: Option<&str>) -> Self {
         let mut arguments = vec!["--cacert".to_owned(), ca.display().to_string()];
         if let Some(token) = token {
@@ -59,9 +59,9 @@ impl Curl {
         }
     }
 
-    /// Returns the first document of the answer.
+    /// Returns the first document of the response.
     fn post(&self, path: &str, body: &Value) -> Value {
-        // A watch does not end.
+        // Limit the time, because the response to a watch does not end.
         let output = hermetic_command("curl")
             .args(["--silent", "--show-error", "--max-time", "10"])
             .args(&self.arguments)
@@ -74,7 +74,7 @@ impl Curl {
         serde_json::from_str(first).unwrap_or_else(|_| panic!("{path}: {output:?}"))
     }
 
-    /// Logs in with a password. None if that is refused.
+    /// Logs in with a password. None if that is rejected.
     fn login(&self, ca: &Path, name: &str, password: &str) -> Option<Self> {
         let nobody = self.with_token(ca, None);
         let body = with_password(name, password);
@@ -92,13 +92,13 @@ impl Curl {
         String::from_utf8(block_in_place(|| curl.output()).unwrap().stdout).unwrap()
     }
 
-    /// The code of the error, or null.
+    /// Sends a request, and returns the gRPC code of its error, or null.
     fn code(&self, path: &str, body: &Value) -> Value {
         self.post(path, body)["code"].clone()
     }
 }
 
-/// Calls that need no rights to keys, and one that does.
+/// Three calls that need no key permissions, and one that does.
 const CALLS: [&str; 4] = [
     "cluster/member/list",
     "maintenance/alarm",
@@ -128,8 +128,8 @@ async fn users_may_do_only_what_is_granted() {
     fs::write(&ca, nodes.ca.pem()).unwrap();
     let nobody = curl.with_token(&ca, None);
     let worker = curl.with_token(&ca, Some(token.secret()));
-    let made_up = Token::generate("worker").unwrap();
-    let made_up = made_up.secret();
+    let unknown_token = Token::generate("worker").unwrap();
+    let made_up = unknown_token.secret();
     let stranger = curl.with_token(&ca, Some(made_up));
     let web = curl.certified(&nodes.ca.user("web"));
     let [unknown, removed] =
@@ -158,8 +158,8 @@ async fn users_may_do_only_what_is_granted() {
         let reason = refused["result"]["cancel_reason"].as_str().unwrap();
         assert!(reason.ends_with("permission denied"), "{reason}");
 
-        // Strangers learn nothing, not even the addresses of the members. A node does not look at
-        // their messages, so it does not notice that this one is wrong.
+        // Unauthenticated clients learn nothing, not even the addresses of the members. A node does
+        // not parse their messages, so it does not notice that this one is malformed.
         let wrong = json!("wrong");
         assert_eq!(web.code("kv/range", &wrong), 3);
         for path in CALLS {
@@ -231,7 +231,7 @@ fn assert_is_no_admin(web: &Curl) {
     }
 }
 
-/// Adds the user `root` with the password `r`, and closes access.
+/// Adds the user `root` with the password `r`, and enables authentication.
 fn enable(admin: &Curl, web: &Curl) {
     assert_eq!(
         send(web, "auth/user/add", with_password("web", "1")),
@@ -252,7 +252,7 @@ fn enable(admin: &Curl, web: &Curl) {
     assert_eq!(send(admin, "auth/enable", json!({})), "ok");
 }
 
-/// The steps of etcd's guide, and what has gone wrong in etcd.
+/// Follows the steps of etcd's authentication guide, and covers past bugs of etcd.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs curl"]
 async fn users_and_roles_are_managed_as_in_etcd() {
@@ -329,7 +329,7 @@ async fn users_and_roles_are_managed_as_in_etcd() {
     assert_eq!(put(&web), "permission denied");
 }
 
-/// A deployment that restarts its pods does this.
+/// Many clients log in at once when a deployment restarts its pods.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs curl"]
 async fn three_hundred_clients_log_in_together() {
@@ -367,7 +367,7 @@ async fn three_hundred_clients_log_in_together() {
     );
 }
 
-/// Provisioning tools do this. Each attempt logs the whole access document.
+/// Provisioning tools change roles concurrently. Each attempt logs the whole access document.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs curl"]
 async fn concurrent_changes_of_roles_take_one_log_entry_each() {
@@ -398,7 +398,7 @@ async fn concurrent_changes_of_roles_take_one_log_entry_each() {
     assert!(entries <= ROLES + 2, "{entries} entries");
 }
 
-/// Go's client would give the watch up after an error.
+/// The watch must wait, because Go's client would give it up after an error.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs curl"]
 async fn with_closed_access_a_new_watch_waits_for_a_majority() {
@@ -420,7 +420,7 @@ async fn with_closed_access_a_new_watch_waits_for_a_majority() {
     let mut watch = Process::start(watch.stdout(Stdio::piped())).unwrap();
     let mut lines = BufReader::new(watch.stdout.take().unwrap()).lines();
 
-    // These take as long as the watch would have waited.
+    // These requests take as long as the watch would have waited.
     let backup = block_in_place(|| admin.post("maintenance/snapshot", &json!({})));
     assert!(backup.to_string().contains("`raft-kv recover`"), "{backup}");
     let nobody = curl.with_token(&nodes.ca.user("admin").join("ca.crt"), None);
@@ -478,7 +478,7 @@ async fn a_setup_script_for_etcd_works_and_can_be_repeated() {
     send_all(&admin, &repeatable);
     let user = curl.login(&ca, name, "1").unwrap();
 
-    // Scripts ask this before they log in.
+    // Scripts ask for the authentication status before they log in.
     let status = block_in_place(|| curl.with_token(&ca, None).post("auth/status", &json!({})));
     assert_eq!(status["enabled"], true);
     assert_eq!(status["header"]["revision"], Value::Null);
@@ -515,7 +515,7 @@ async fn monitor_can_have_a_password_but_admin_cannot() {
     let ca = nodes.ca.user("admin").join("ca.crt");
 
     enable(&admin, &web);
-    // In etcd, a user with this name has no rights.
+    // In etcd, a user with this name has no permissions.
     for path in ["auth/user/add", "auth/user/changepw"] {
         let refused = send(&admin, path, with_password("admin", "a"));
         assert!(refused.contains("choose another name"), "{path}: {refused}");
@@ -550,7 +550,7 @@ async fn a_node_that_has_not_caught_up_is_unavailable_for_a_new_token() {
     assert_eq!(why, "there is no connection available");
 }
 
-/// The others may have closed access meanwhile.
+/// The other nodes may have enabled authentication meanwhile.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs curl"]
 async fn a_node_without_a_majority_does_not_say_that_access_is_open() {
@@ -624,7 +624,7 @@ async fn a_move_logs_in_over_tls() {
         assert!(printed.contains(expected), "{printed}");
     }
 
-    // The program has the code for TLS 1.2, but only for moves.
+    // The binary supports TLS 1.2, but only for migrations from and to etcd.
     let mut old = hermetic_command("curl");
     old.args(["--insecure", "--tls-max", "1.2"]);
     let output = block_in_place(|| old.arg(&curl.url).output().unwrap());
@@ -655,7 +655,7 @@ async fn without_tls_nothing_works_while_access_is_closed() {
             let (status, answer) = etcd.post(path, &key.to_string());
             assert_eq!((status, &answer["code"]), (400, &json!(3)), "{path}");
         }
-        // A token would be readable for others. So it does not help either.
+        // Logging in does not help either, because eavesdroppers could read the token.
         let login = json!({ "name": "admin", "password": "x" });
         assert_eq!(etcd.post("auth/authenticate", &login.to_string()).0, 400);
     });

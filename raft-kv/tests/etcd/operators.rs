@@ -1,5 +1,5 @@
-//! What operators of etcd do: change members, compare nodes, raise alarms, save backups, and move
-//! their data.
+//! Cluster administration through the etcd API: members, hashes, alarms, backups, and migrations
+//! from and to etcd.
 
 use std::path::Path;
 
@@ -43,7 +43,7 @@ async fn members_are_added_promoted_moved_and_removed() {
         assert!(refused("add", add(1)).ends_with("Peer URLs already exists"));
         assert!(refused("add", json!({ "peerURLs": ["h:1"] })).ends_with("URLs are invalid"));
         assert!(refused("remove", json!({ "ID": 9 })).ends_with("member not found"));
-        // As scripts do.
+        // Retry the promotion, as scripts do.
         let promoted = loop {
             match etcd.post("cluster/member/promote", &seven.to_string()) {
                 (200, promoted) => break promoted,
@@ -61,7 +61,7 @@ async fn members_are_added_promoted_moved_and_removed() {
     });
 }
 
-/// Scripts expect that it has ended, and delete its data next.
+/// Scripts expect that a removed node has stopped, and delete its data next.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn adding_the_address_of_a_removed_node_does_not_bring_it_back() {
     let (nodes, client) = Nodes::steady(2).await;
@@ -79,7 +79,7 @@ async fn adding_the_address_of_a_removed_node_does_not_bring_it_back() {
     assert_eq!(added["member"], json!({ "ID": "3", "peerURLs": url }));
 }
 
-/// The steps of kubeadm and Kubespray.
+/// Follows the steps of kubeadm and Kubespray.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn members_are_added_before_their_nodes_run() {
     let (mut nodes, etcd) = alone().await;
@@ -170,7 +170,7 @@ async fn an_alarm_refuses_writes_until_it_is_disarmed() {
     assert!(why.contains("raised the alarm NOSPACE"), "{why}");
     let status = client.status(&etcd.address).await.unwrap();
     assert!(status.problems_text().contains("alarm disarm"));
-    // A program can pass the problems on as JSON.
+    // An application can pass the problems on as JSON.
     let problems: Vec<raft_kv_api::Problem> =
         serde_json::from_value(json!(status.problems)).unwrap();
     assert_eq!(problems, status.problems);
@@ -275,7 +275,7 @@ async fn deleting_compacting_and_defragmenting_frees_the_disk() {
         let mut value = vec![0; 100_000];
         rng.fill(&mut value);
         client.put(format!("big/{number}"), value).await.unwrap();
-        // So that all data files are still needed.
+        // Keep a small key between the large ones, so that all data files are still needed.
         client.put(format!("kept/{number}"), "v").await.unwrap();
     }
     let besides_log = || -> u64 {
@@ -285,7 +285,7 @@ async fn deleting_compacting_and_defragmenting_frees_the_disk() {
         let files = files.filter(|file| !file.file_name().to_string_lossy().contains(".seg"));
         files
             .flat_map(|file| file.metadata())
-            .map(|it| it.len())
+            .map(|metadata| metadata.len())
             .sum()
     };
     let revision = client
@@ -341,7 +341,7 @@ async fn a_snapshot_of_etcdctl_can_be_restored() {
     assert_eq!(all_keys(&new).await, all_keys(&client).await);
 }
 
-/// Nodes play the part of etcd.
+/// Our own nodes stand in for etcd.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow; use cargo xtask test"]
 async fn data_moves_from_etcd_and_back() {
@@ -395,7 +395,7 @@ async fn data_moves_from_etcd_and_back() {
     back.keep_alive(6).await.unwrap();
 }
 
-/// As in a container without `/tmp`, and with the variables of somebody who uses `etcdctl`.
+/// Runs as in a container without `/tmp`, with the environment variables of an `etcdctl` user.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn data_moves_through_a_pipe() {
     let (old, client) = Nodes::working(1).await;
@@ -412,10 +412,13 @@ async fn data_moves_through_a_pipe() {
     };
 
     block_in_place(|| {
-        let mut from = program(&["from-etcd", "--out", "-"], &old.cluster[&1]);
-        let mut from = from.spawn().unwrap();
-        let mut to = program(&["to-etcd", "-", "--allow-lower-revisions"], &etcd.address);
-        let to = to.stdin(from.stdout.take().unwrap()).spawn().unwrap();
+        let mut from = program(&["from-etcd", "--out", "-"], &old.cluster[&1])
+            .spawn()
+            .unwrap();
+        let to = program(&["to-etcd", "-", "--allow-lower-revisions"], &etcd.address)
+            .stdin(from.stdout.take().unwrap())
+            .spawn()
+            .unwrap();
         for output in [finish(from), finish(to)] {
             assert!(output.status.success(), "{output:?}");
         }

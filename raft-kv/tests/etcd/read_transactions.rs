@@ -1,4 +1,4 @@
-//! Transactions that only read.
+//! Read-only transactions, through the etcd API and the native client.
 
 use raft_kv::api::StepReply;
 use serde_json::{Value, json};
@@ -25,7 +25,7 @@ async fn a_transaction_that_only_reads_writes_no_entry() {
     nodes.wait_for_versions(&client).await;
     client.put("a", "old").await.unwrap();
     client.put("a", "new").await.unwrap();
-    // Together, they exceed one reply of the store.
+    // Together, these two values exceed one reply of the store.
     for key in ["large1", "large2"] {
         client.put(key, vec![0; 600_000]).await.unwrap();
     }
@@ -58,8 +58,12 @@ async fn a_transaction_that_only_reads_writes_no_entry() {
         etcd.ok("kv/txn", json!({ "compare": [is_old] }));
     });
 
-    let own = client.transaction().if_value("a", "new").then_get("a");
-    let own = own.await.unwrap();
+    let own = client
+        .transaction()
+        .if_value("a", "new")
+        .then_get("a")
+        .await
+        .unwrap();
     assert_eq!((own.succeeded, own.revision), (true, 5));
     assert!(matches!(&own.steps[..], [StepReply::Got(found)] if found.kvs[0].value == "new"));
 

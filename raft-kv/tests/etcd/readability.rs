@@ -1,4 +1,4 @@
-//! What a node shows after its start, and after its removal.
+//! Reads through the etcd API right after a node's restart, and after its removal.
 
 use raft_kv::api::{KeyRange, Query};
 use raft_kv::client::raw::{self, NO_KEYS, read_first};
@@ -63,7 +63,7 @@ async fn a_removed_node_answers_no_reads_and_ends_its_watches() {
     let at_node = client_of(&address);
     let etcd = Etcd { address };
 
-    // Watches of both kinds.
+    // Open one watch with the native client, and one with the etcd API.
     let mut ours = at_node
         .watch(KeyRange::Key("k".into()))
         .from(2)
@@ -95,7 +95,7 @@ async fn a_removed_node_answers_no_reads_and_ends_its_watches() {
     let found = at_node.get("k").stale().await.unwrap();
     assert_eq!(found.kv.unwrap().value, "w");
 
-    // After a restart, no member is left to tell it.
+    // After a restart, no member is left to tell the node of its removal.
     let marker = nodes.config(id).node.data_dir.join("removed");
     until(async || marker.exists()).await;
     nodes.stop_all().await;

@@ -1,4 +1,4 @@
-//! What has broken other servers or their clients.
+//! Edge cases of the etcd API that have broken other servers or their clients.
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
@@ -14,7 +14,7 @@ use tokio::time::sleep;
 use super::client::{Etcd, b64, number};
 use crate::nodes::{Nodes, found};
 
-/// A cluster of one node.
+/// Starts a cluster of one node, and returns it with an etcd client.
 pub(crate) async fn alone() -> (Nodes, Etcd) {
     let nodes = Nodes::start(1).await;
     let client = nodes.client();
@@ -47,7 +47,7 @@ async fn a_watch_from_the_first_revision_gets_the_first_write() {
 }
 
 /// Clients read, then watch from the revision of that read. In etcd, a deletion at a compacted
-/// revision can get lost. A server that refuses such a watch makes Patroni read again without a
+/// revision can get lost. A server that rejects such a watch makes Patroni read again without a
 /// pause.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_watch_can_start_at_the_compacted_revision() {
@@ -76,7 +76,7 @@ async fn a_watch_can_start_at_the_compacted_revision() {
     });
 }
 
-/// Every node is busy with a deletion, so one revision has a limited number of keys.
+/// A deletion blocks every node while it is applied, so one revision has a limited number of keys.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow; use cargo xtask test"]
 async fn a_plain_deletion_has_no_limit_and_a_transaction_is_atomic() {
@@ -89,8 +89,9 @@ async fn a_plain_deletion_has_no_limit_and_a_transaction_is_atomic() {
     let put = |number| Step::Put(Put::new(format!("p{number}"), ""));
     let puts: Vec<Step> = (0..=100_000).map(put).collect();
     for puts in puts.chunks(30 * STEPS_MAX) {
-        let nested = puts.chunks(STEPS_MAX);
-        let nested = nested.map(|puts| Step::Transaction(transaction(puts.to_vec())));
+        let nested = puts
+            .chunks(STEPS_MAX)
+            .map(|puts| Step::Transaction(transaction(puts.to_vec())));
         let operation = Operation::Transaction(transaction(nested.collect()));
         write(&client, operation).await.unwrap();
     }
@@ -260,7 +261,7 @@ async fn progress_does_not_overtake_events() {
     });
 }
 
-/// Kubernetes waits for this before it answers a consistent list from its cache.
+/// Kubernetes waits for a progress notification before it serves a consistent list from its cache.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow; use cargo xtask test"]
 async fn progress_is_as_new_as_its_request() {
@@ -349,7 +350,7 @@ async fn large_answers_are_complete() {
     });
 }
 
-/// Go's software transactional memory reads like this.
+/// Go's software transactional memory reads several revisions in one transaction.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_transaction_can_read_several_revisions() {
     let (_nodes, etcd) = alone().await;
@@ -417,7 +418,7 @@ async fn a_change_of_the_leader_repeats_no_write_and_ends_no_lease() {
             let previous = etcd.ok("kv/put", put);
             assert_eq!(number(&previous["prev_kv"]["version"]), version);
             version += 1;
-            // Not after a number of writes, because they take long on a busy machine.
+            // Renew by time and not by the number of writes, which take long on a busy machine.
             if renewed.elapsed() > ttl / 10 {
                 renewed = Instant::now();
                 let kept = etcd.ok("lease/keepalive", json!({ "ID": lease }));
@@ -436,8 +437,7 @@ async fn a_change_of_the_leader_repeats_no_write_and_ends_no_lease() {
     assert!(stopped);
 }
 
-/// The lock service, this crate's clients and the programs `etcdctl` and `raft-cli` use the same
-/// keys.
+/// etcd's lock service, this crate's clients, `etcdctl` and `raft-cli` use the same keys.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn locks_exclude_clients_of_all_kinds() {
     let (nodes, etcd) = alone().await;
@@ -469,7 +469,7 @@ async fn locks_exclude_clients_of_all_kinds() {
     let _ = client.lock("demo").try_once().await.unwrap();
 }
 
-/// A client that holds a lock may ask for it again, and leave before the answer comes.
+/// A client that holds a lock may ask for it again, and leave before the response comes.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_lock_outlives_a_second_request_for_it() {
     let (nodes, etcd) = alone().await;
@@ -497,7 +497,7 @@ async fn a_lock_outlives_a_second_request_for_it() {
     assert_eq!(created, Some(revision));
 }
 
-/// Scripts stop the old leader when this request is answered.
+/// Scripts stop the old leader as soon as they get the response.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow; use cargo xtask test"]
 async fn a_leadership_transfer_is_complete_when_it_is_answered() {
@@ -519,7 +519,7 @@ async fn a_leadership_transfer_is_complete_when_it_is_answered() {
     }
 }
 
-/// The limit on the size of a message is not one for all messages that arrive together.
+/// The size limit applies to each message, and not to all messages that arrive together.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_stream_takes_many_messages_at_once() {
     let (_nodes, etcd) = alone().await;
@@ -530,7 +530,7 @@ async fn a_stream_takes_many_messages_at_once() {
     assert_eq!(response.text().matches("{\"result\":").count(), 100);
 }
 
-/// The time limit of a request is not one for a campaign, which may wait for days.
+/// The request timeout does not apply to a campaign, which may wait for days.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_campaign_may_wait_longer_than_requests() {
     let (nodes, etcd) = alone().await;

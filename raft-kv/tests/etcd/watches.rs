@@ -1,4 +1,4 @@
-//! What etcd guarantees about watches.
+//! etcd's guarantees for watches: progress notifications, ordering, compaction and limits.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -36,7 +36,7 @@ fn progress(message: &Value) -> u64 {
     number(&result["header"]["revision"])
 }
 
-/// Programs take these messages as a sign of life.
+/// Applications use progress notifications as a sign of life.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn progress_is_repeated_while_the_store_is_idle() {
     let (nodes, etcd) = reporting().await;
@@ -68,7 +68,8 @@ async fn a_watch_from_the_future_reports_nothing_before_its_start() {
         let mut watch = etcd.watch(request);
         watch.next();
 
-        // The requests of a stream are served in order, so progress would come before the refusal.
+        // The requests of a stream are served in order, so progress would come before the
+        // rejection.
         watch.send(&json!({ "progress_request": {} }));
         watch.send(&json!({ "create_request": { "start_revision": -1 } }));
         let refusal = watch.next();
@@ -212,7 +213,8 @@ async fn watches_of_one_key_keep_their_own_options() {
         // For each event: its watch, and whether it has the previous value.
         let mut next_events = |count: usize| {
             let events = (0..count).flat_map(|_| stream.events(1));
-            let summary = |it: Value| (number(&it["watch_id"]), it.get("prev_kv").is_some());
+            let summary =
+                |event: Value| (number(&event["watch_id"]), event.get("prev_kv").is_some());
             let mut events: Vec<_> = events.map(summary).collect();
             events.sort_unstable();
             events

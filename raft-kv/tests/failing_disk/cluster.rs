@@ -1,4 +1,4 @@
-//! Processes whose calls of the operating system hang or fail when a test says so.
+//! A test cluster of processes whose system calls hang or fail on demand.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -83,7 +83,7 @@ impl Cluster {
         self.nodes.local.start(id).unwrap();
     }
 
-    /// From now on, this call has this outcome for the files whose names contain `name`.
+    /// Injects a fault: from now on, `call` has `outcome` for the files whose names contain `name`.
     pub(super) fn inject(&self, id: u8, call: &str, name: &str, outcome: i32) {
         let file = fault_file(self.nodes.home.path(), id);
         fs::write(file, format!("{call} {name} {outcome}")).unwrap();
@@ -95,8 +95,8 @@ impl Cluster {
 
     /// Deletes the complete files whose names start with `prefix`, and returns their number.
     pub(super) fn delete(&self, id: u8, prefix: &str) -> usize {
-        let files = fs::read_dir(self.nodes.local.data_dir(id)).unwrap();
-        let files = files.map(Result::unwrap).filter(|file| {
+        let entries = fs::read_dir(self.nodes.local.data_dir(id)).unwrap();
+        let files = entries.map(Result::unwrap).filter(|file| {
             let name = file.file_name().into_string().unwrap();
             name.starts_with(prefix) && !name.ends_with(".part")
         });

@@ -6,7 +6,7 @@ use crate::binary::WAIT_TIMEOUT;
 use crate::nodes::{soon, until};
 use cluster::{Cluster, HANGS, IO_ERROR, NO_SPACE, VALUE};
 
-/// No test writes this number of entries.
+/// A snapshot interval, in entries, that no test reaches.
 const NEVER: u64 = 1_000_000;
 const MIB: usize = 1 << 20;
 const STEPS_DOWN: &str = "without any progress; stepping down as leader";
@@ -28,7 +28,7 @@ async fn is_replaced(cluster: &Cluster, old: u8, wait: &str) {
     cluster.shows(old, wait, HANGING).await;
 }
 
-/// F-P16.
+/// Known fault F-P16.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow; use cargo xtask test"]
 async fn a_leader_steps_down_if_a_write_to_its_log_hangs() {
@@ -121,7 +121,7 @@ async fn with_follower_far_behind() -> (Cluster, u8) {
     (cluster, follower)
 }
 
-/// F-O17.
+/// Known fault F-O17.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow; use cargo xtask test"]
 async fn a_read_that_hangs_on_all_voters_causes_no_election() {
@@ -188,7 +188,7 @@ async fn a_checkpoint_that_hangs_is_reported_and_deposes_only_a_leader_with_a_ba
     is_replaced(&cluster, leader, "thread snapshot-take").await;
 }
 
-/// F-L8.
+/// Known fault F-L8.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow; use cargo xtask test"]
 async fn a_node_stops_if_the_sync_of_any_file_fails() {

@@ -1,4 +1,4 @@
-//! The programs that are compared. Each has its own directory, and does the same work in a round.
+//! The log implementations that are compared. Each has its own directory and the same workload.
 
 use std::fs::{File, OpenOptions};
 use std::os::unix::fs::FileExt;
@@ -11,7 +11,7 @@ use raft_engine::{Config, Engine, LogBatch, MessageExt, ReadableSize};
 use raft_log::writer::{Commit, Completion, OwnedBatch, Writer, WriterOptions};
 use raft_log::{Batch, Counters, Log, Options, OwnedRecord, Record};
 
-use crate::entry::{Contents, ENTRIES_MAX, ENTRY_BYTES, PeerEntry};
+use crate::entry::{Contents, ENTRIES_MAX, ENTRY_BYTES, RaftEngineEntry};
 
 /// The size of the log after a compaction. The next one follows after the same amount of new data.
 const KEPT_BYTES: u64 = 64 << 20;
@@ -24,27 +24,27 @@ const SAMPLES: u64 = 64;
 /// The group of our log in raft-engine.
 pub const GROUP: u64 = 1;
 
-/// A program to compare.
+/// A log implementation to compare.
 pub trait Contender {
     fn name(&self) -> &'static str;
     /// Writes `entries` entries with one sync, repeatedly, for the given time.
-    fn run(&mut self, entries: usize, time: Duration) -> Result<Work>;
+    fn run(&mut self, entries: usize, time: Duration) -> Result<RoundResult>;
     /// Reads and compares some of the written entries.
     fn verify(&mut self) -> Result<()>;
 }
 
 /// The result of a round.
 #[derive(Default)]
-pub struct Work {
+pub struct RoundResult {
     pub entries: u64,
     pub seconds: f64,
     /// The duration of each write with its sync, in nanoseconds.
     pub latencies: Vec<u32>,
     /// The number of syncs and written bytes, if known.
-    pub counted: Option<(u64, u64)>,
+    pub syncs_and_bytes: Option<(u64, u64)>,
 }
 
-impl Work {
+impl RoundResult {
     fn add(&mut self, entries: u64, took: Duration) {
         self.entries += entries;
         self.latencies
@@ -52,16 +52,16 @@ impl Work {
     }
 
     fn count(&mut self, before: Counters, after: Counters) {
-        self.counted = Some((after.syncs - before.syncs, after.bytes - before.bytes));
+        self.syncs_and_bytes = Some((after.syncs - before.syncs, after.bytes - before.bytes));
     }
 }
 
 /// Decides when to compact.
-struct Compacting {
+struct CompactionSchedule {
     next: u64,
 }
 
-impl Compacting {
+impl CompactionSchedule {
     /// The index up to which to compact now, if necessary.
     fn due(&mut self, last: u64) -> Option<u64> {
         let kept = KEPT_BYTES / (ENTRY_BYTES as u64 + RECORD_HEADER_BYTES);
@@ -72,40 +72,40 @@ impl Compacting {
     }
 }
 
-/// Some indexes from `first` to `last`.
-fn samples(first: u64, last: u64) -> impl Iterator<Item = u64> {
+/// Evenly spaced indexes from `first` to `last`, for verification.
+fn sample_indexes(first: u64, last: u64) -> impl Iterator<Item = u64> {
     let step = ((last - first) / SAMPLES).max(1);
     (first..=last).step_by(step as usize).chain([last])
 }
 
-/// Calls [`Log::commit`].
-pub struct Blocking {
+/// raft-log with blocking calls of [`Log::commit`].
+pub struct BlockingLog {
     log: Log,
     contents: Contents,
-    compacting: Compacting,
+    compaction: CompactionSchedule,
 }
 
-impl Blocking {
-    pub fn open(dir: &Path, contents: &Contents) -> Result<Blocking> {
+impl BlockingLog {
+    pub fn open(dir: &Path, contents: &Contents) -> Result<BlockingLog> {
         let (log, _) = Log::open(dir, Options::new("bench"))?;
-        let compacting = Compacting {
+        let compaction = CompactionSchedule {
             next: log.first_index(),
         };
-        Ok(Blocking {
+        Ok(BlockingLog {
             log,
             contents: contents.clone(),
-            compacting,
+            compaction,
         })
     }
 }
 
-impl Contender for Blocking {
+impl Contender for BlockingLog {
     fn name(&self) -> &'static str {
         "raft-log, blocking"
     }
 
-    fn run(&mut self, entries: usize, time: Duration) -> Result<Work> {
-        let mut work = Work::default();
+    fn run(&mut self, entries: usize, time: Duration) -> Result<RoundResult> {
+        let mut work = RoundResult::default();
         let before = self.log.counters();
         let mut next = self.log.last_index() + 1;
         let begun = Instant::now();
@@ -123,7 +123,7 @@ impl Contender for Blocking {
             self.log.commit(&batch)?;
             next += entries as u64;
             work.add(entries as u64, commit.elapsed());
-            if let Some(up_to) = self.compacting.due(next - 1) {
+            if let Some(up_to) = self.compaction.due(next - 1) {
                 self.log.compact(up_to)?;
             }
         }
@@ -138,7 +138,7 @@ impl Contender for Blocking {
 }
 
 fn verify_log(reader: &raft_log::Reader, contents: &Contents) -> Result<()> {
-    for index in samples(reader.first_index(), reader.last_index()) {
+    for index in sample_indexes(reader.first_index(), reader.last_index()) {
         let records = reader.read(index, 1)?;
         ensure!(
             records[0].index == index && records[0].payload == contents.of(index),
@@ -148,23 +148,23 @@ fn verify_log(reader: &raft_log::Reader, contents: &Contents) -> Result<()> {
     Ok(())
 }
 
-/// Uses the writer's thread, with several batches at a time.
-pub struct Background {
+/// raft-log with its writer thread, and several batches in flight.
+pub struct BackgroundLog {
     writer: Writer,
     commits: Receiver<Commit>,
     frames: Vec<Contents>,
     next: u64,
-    compacting: Compacting,
-    under_way: usize,
+    compaction: CompactionSchedule,
+    in_flight_max: usize,
     name: &'static str,
 }
 
-impl Background {
-    /// Each batch has its own sync, like the others.
-    pub fn open_single(dir: &Path, contents: &Contents) -> Result<Background> {
+impl BackgroundLog {
+    /// Opens a log that syncs each batch separately, like the other contenders.
+    pub fn open_single(dir: &Path, contents: &Contents) -> Result<BackgroundLog> {
         let mut options = WriterOptions::default();
         options.commit_bytes_max = 1;
-        Background::open(
+        BackgroundLog::open(
             dir,
             contents,
             options,
@@ -173,9 +173,9 @@ impl Background {
         )
     }
 
-    /// Batches share syncs, as in normal use.
-    pub fn open_grouped(dir: &Path, contents: &Contents) -> Result<Background> {
-        Background::open(
+    /// Opens a log whose batches share syncs, as in normal use.
+    pub fn open_grouped(dir: &Path, contents: &Contents) -> Result<BackgroundLog> {
+        BackgroundLog::open(
             dir,
             contents,
             WriterOptions::default(),
@@ -188,56 +188,56 @@ impl Background {
         dir: &Path,
         contents: &Contents,
         options: WriterOptions,
-        under_way: usize,
+        in_flight_max: usize,
         name: &'static str,
-    ) -> Result<Background> {
+    ) -> Result<BackgroundLog> {
         let (log, _) = Log::open(dir, Options::new("bench"))?;
         let next = log.last_index() + 1;
-        let compacting = Compacting {
+        let compaction = CompactionSchedule {
             next: log.first_index(),
         };
-        let (told, commits) = channel();
+        let (commit_sender, commits) = channel();
         let writer = Writer::spawn_with(log, options, move |completion| {
             if let Completion::Durable(commit) = completion {
-                let _ = told.send(commit);
+                let _ = commit_sender.send(commit);
             }
         })?;
-        let frames = (0..under_way).map(|_| contents.copy()).collect();
-        Ok(Background {
+        let frames = (0..in_flight_max).map(|_| contents.copy()).collect();
+        Ok(BackgroundLog {
             writer,
             commits,
             frames,
             next,
-            compacting,
-            under_way,
+            compaction,
+            in_flight_max,
             name,
         })
     }
 
-    fn wait(&mut self, entries: usize, open: &mut usize, work: &mut Work) -> Result<()> {
+    fn wait(&mut self, entries: usize, open: &mut usize, work: &mut RoundResult) -> Result<()> {
         let commit = self.commits.recv().context("the writer has ended")?;
         *open -= commit.batches as usize;
         work.add(commit.batches * entries as u64, commit.took);
-        if let Some(up_to) = self.compacting.due(commit.job) {
+        if let Some(up_to) = self.compaction.due(commit.job) {
             self.writer.compact(up_to);
         }
         Ok(())
     }
 }
 
-impl Contender for Background {
+impl Contender for BackgroundLog {
     fn name(&self) -> &'static str {
         self.name
     }
 
-    fn run(&mut self, entries: usize, time: Duration) -> Result<Work> {
-        let mut work = Work::default();
+    fn run(&mut self, entries: usize, time: Duration) -> Result<RoundResult> {
+        let mut work = RoundResult::default();
         let before = self.writer.reader().counters();
         let mut open = 0;
         let mut slot = 0;
         let begun = Instant::now();
         while begun.elapsed() < time {
-            while open >= self.under_way {
+            while open >= self.in_flight_max {
                 self.wait(entries, &mut open, &mut work)?;
             }
             let frame = &self.frames[slot];
@@ -274,30 +274,30 @@ impl Contender for Background {
 pub struct Entries;
 
 impl MessageExt for Entries {
-    type Entry = PeerEntry;
+    type Entry = RaftEngineEntry;
 
-    fn index(entry: &PeerEntry) -> u64 {
+    fn index(entry: &RaftEngineEntry) -> u64 {
         entry.index
     }
 }
 
-/// Calls `Engine::write(batch, sync = true)` of raft-engine.
-pub struct Peer {
+/// raft-engine, with calls of `Engine::write(batch, sync = true)`.
+pub struct RaftEngine {
     engine: Engine,
-    /// Reused for each batch.
-    entries: Vec<PeerEntry>,
+    /// A buffer that is reused for each batch.
+    entries: Vec<RaftEngineEntry>,
     contents: Contents,
     batch: LogBatch,
     next: u64,
-    compacting: Compacting,
+    compaction: CompactionSchedule,
 }
 
 /// The differences to raft-engine's default configuration, with reasons.
-pub const PEER_CONFIGURATION: &str = "raft-engine 0.4.2: target-file-size 64 MiB as ours, purge-threshold 128 MiB, \
+pub const RAFT_ENGINE_CONFIGURATION: &str = "raft-engine 0.4.2: target-file-size 64 MiB as ours, purge-threshold 128 MiB, \
      enable-log-recycle and prefill-for-recycle (its fastest: no sync changes a file's size or blocks), no compression (the \
      contents do not compress), else its defaults; Engine::write with sync, from one thread";
 
-fn peer_config(dir: &Path) -> Config {
+fn raft_engine_config(dir: &Path) -> Config {
     Config {
         dir: dir.to_string_lossy().into_owned(),
         batch_compression_threshold: ReadableSize(0),
@@ -308,39 +308,39 @@ fn peer_config(dir: &Path) -> Config {
     }
 }
 
-/// For a log that is only filled and read, without compaction and recycling.
-pub fn peer_config_reading(dir: &Path) -> Config {
+/// The configuration for a log that is only filled and read, without compaction and recycling.
+pub fn raft_engine_read_config(dir: &Path) -> Config {
     Config {
         purge_threshold: ReadableSize::gb(10),
         prefill_for_recycle: false,
-        ..peer_config(dir)
+        ..raft_engine_config(dir)
     }
 }
 
-impl Peer {
-    pub fn open(dir: &Path, contents: &Contents) -> Result<Peer> {
-        Peer::open_with(peer_config(dir), contents)
+impl RaftEngine {
+    pub fn open(dir: &Path, contents: &Contents) -> Result<RaftEngine> {
+        RaftEngine::open_with(raft_engine_config(dir), contents)
     }
 
-    /// See [`peer_config_reading`].
-    pub fn open_for_reading(dir: &Path, contents: &Contents) -> Result<Peer> {
-        Peer::open_with(peer_config_reading(dir), contents)
+    /// Opens the engine with [`raft_engine_read_config`].
+    pub fn open_for_reading(dir: &Path, contents: &Contents) -> Result<RaftEngine> {
+        RaftEngine::open_with(raft_engine_read_config(dir), contents)
     }
 
-    fn open_with(config: Config, contents: &Contents) -> Result<Peer> {
+    fn open_with(config: Config, contents: &Contents) -> Result<RaftEngine> {
         let engine = Engine::open(config)?;
         let next = engine.last_index(GROUP).map_or(1, |last| last + 1);
-        Ok(Peer {
+        Ok(RaftEngine {
             engine,
-            entries: vec![PeerEntry::default(); ENTRIES_MAX],
+            entries: vec![RaftEngineEntry::default(); ENTRIES_MAX],
             contents: contents.clone(),
             batch: LogBatch::default(),
             next,
-            compacting: Compacting { next: 0 },
+            compaction: CompactionSchedule { next: 0 },
         })
     }
 
-    /// Writes the next entries. For filling a log, without a sync.
+    /// Writes the next entries as one batch. `sync` is false while filling a log.
     fn write(&mut self, entries: usize, sync: bool) -> Result<()> {
         let used = &mut self.entries[..entries];
         for (entry, index) in used.iter_mut().zip(self.next..) {
@@ -367,19 +367,19 @@ impl Peer {
     }
 }
 
-impl Contender for Peer {
+impl Contender for RaftEngine {
     fn name(&self) -> &'static str {
         "raft-engine"
     }
 
-    fn run(&mut self, entries: usize, time: Duration) -> Result<Work> {
-        let mut work = Work::default();
+    fn run(&mut self, entries: usize, time: Duration) -> Result<RoundResult> {
+        let mut work = RoundResult::default();
         let begun = Instant::now();
         while begun.elapsed() < time {
             let commit = Instant::now();
             self.write(entries, true)?;
             work.add(entries as u64, commit.elapsed());
-            if let Some(up_to) = self.compacting.due(self.next - 1) {
+            if let Some(up_to) = self.compaction.due(self.next - 1) {
                 self.engine.compact_to(GROUP, up_to + 1);
                 self.engine.purge_expired_files()?;
             }
@@ -395,7 +395,7 @@ impl Contender for Peer {
         ) else {
             bail!("raft-engine has nothing");
         };
-        for index in samples(first, last) {
+        for index in sample_indexes(first, last) {
             let entry = self.engine.get_entry::<Entries>(GROUP, index)?;
             ensure!(
                 entry.is_some_and(
@@ -409,7 +409,7 @@ impl Contender for Peer {
 }
 
 /// A plain loop: writes as many bytes as our log to an existing file, and calls `fdatasync`.
-pub struct Bare {
+pub struct BareLoop {
     file: File,
     path: PathBuf,
     bytes: Vec<u8>,
@@ -418,8 +418,8 @@ pub struct Bare {
     last: (u64, usize),
 }
 
-impl Bare {
-    pub fn open(dir: &Path, contents: &Contents) -> Result<Bare> {
+impl BareLoop {
+    pub fn open(dir: &Path, contents: &Contents) -> Result<BareLoop> {
         std::fs::create_dir_all(dir)?;
         let path = dir.join("bare");
         let file = OpenOptions::new()
@@ -435,7 +435,7 @@ impl Bare {
             file.write_all_at(&vec![0; 1 << 20], offset)?;
         }
         file.sync_all()?;
-        Ok(Bare {
+        Ok(BareLoop {
             file,
             path,
             bytes,
@@ -445,13 +445,13 @@ impl Bare {
     }
 }
 
-impl Contender for Bare {
+impl Contender for BareLoop {
     fn name(&self) -> &'static str {
         "bare loop"
     }
 
-    fn run(&mut self, entries: usize, time: Duration) -> Result<Work> {
-        let mut work = Work::default();
+    fn run(&mut self, entries: usize, time: Duration) -> Result<RoundResult> {
+        let mut work = RoundResult::default();
         let len = entries * (ENTRY_BYTES + RECORD_HEADER_BYTES as usize);
         let begun = Instant::now();
         while begun.elapsed() < time {
@@ -467,7 +467,7 @@ impl Contender for Bare {
         }
         work.seconds = begun.elapsed().as_secs_f64();
         let syncs = work.latencies.len() as u64;
-        work.counted = Some((syncs, syncs * len as u64));
+        work.syncs_and_bytes = Some((syncs, syncs * len as u64));
         Ok(work)
     }
 

@@ -1,4 +1,4 @@
-//! The entries that all programs write. Their content follows from the index and cannot be
+//! The entries that all contenders write. Their content follows from the index and cannot be
 //! compressed.
 
 use std::any::Any;
@@ -25,9 +25,9 @@ impl Contents {
     pub fn new() -> Contents {
         // Random, so that it cannot be compressed.
         let mut state = 0x9e37_79b9_7f4a_7c15_u64;
-        let words = CONTENTS * ENTRY_BYTES / 8;
+        let word_count = CONTENTS * ENTRY_BYTES / 8;
         let mut bytes = Vec::with_capacity((CONTENTS + ENTRIES_MAX) * ENTRY_BYTES);
-        for _ in 0..words {
+        for _ in 0..word_count {
             state ^= state << 13;
             state ^= state >> 7;
             state ^= state << 17;
@@ -42,27 +42,27 @@ impl Contents {
         Contents(Bytes::copy_from_slice(&self.0))
     }
 
-    fn place(index: u64) -> usize {
+    fn byte_offset(index: u64) -> usize {
         (index % CONTENTS as u64) as usize * ENTRY_BYTES
     }
 
     /// The content of the entry at `index`.
     pub fn of(&self, index: u64) -> &[u8] {
-        let place = Self::place(index);
-        &self.0[place..place + ENTRY_BYTES]
+        let offset = Self::byte_offset(index);
+        &self.0[offset..offset + ENTRY_BYTES]
     }
 
     /// Like [`Contents::of`], with a shared buffer.
     pub fn shared(&self, index: u64) -> Bytes {
-        let place = Self::place(index);
-        self.0.slice(place..place + ENTRY_BYTES)
+        let offset = Self::byte_offset(index);
+        self.0.slice(offset..offset + ENTRY_BYTES)
     }
 }
 
 /// An entry for raft-engine, with the fields of `eraftpb.Entry` that matter. Written by hand,
 /// because generated code would need `protoc`.
 #[derive(Clone, Debug, Default)]
-pub struct PeerEntry {
+pub struct RaftEngineEntry {
     pub term: u64,
     pub index: u64,
     pub data: Bytes,
@@ -70,20 +70,20 @@ pub struct PeerEntry {
     size: CachedSize,
 }
 
-impl PartialEq for PeerEntry {
-    fn eq(&self, other: &PeerEntry) -> bool {
+impl PartialEq for RaftEngineEntry {
+    fn eq(&self, other: &RaftEngineEntry) -> bool {
         (self.term, self.index, &self.data) == (other.term, other.index, &other.data)
     }
 }
 
-impl Clear for PeerEntry {
+impl Clear for RaftEngineEntry {
     fn clear(&mut self) {
-        *self = PeerEntry::default();
+        *self = RaftEngineEntry::default();
     }
 }
 
-impl Message for PeerEntry {
-    /// Not used here.
+impl Message for RaftEngineEntry {
+    /// A placeholder, because the benchmark uses no reflection.
     fn descriptor(&self) -> &'static MessageDescriptor {
         BytesValue::descriptor_static()
     }
@@ -141,12 +141,12 @@ impl Message for PeerEntry {
         self
     }
 
-    fn new() -> PeerEntry {
-        PeerEntry::default()
+    fn new() -> RaftEngineEntry {
+        RaftEngineEntry::default()
     }
 
-    fn default_instance() -> &'static PeerEntry {
-        static INSTANCE: std::sync::OnceLock<PeerEntry> = std::sync::OnceLock::new();
-        INSTANCE.get_or_init(PeerEntry::default)
+    fn default_instance() -> &'static RaftEngineEntry {
+        static INSTANCE: std::sync::OnceLock<RaftEngineEntry> = std::sync::OnceLock::new();
+        INSTANCE.get_or_init(RaftEngineEntry::default)
     }
 }

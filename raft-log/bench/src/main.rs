@@ -1,6 +1,6 @@
 //! Compares raft-log with raft-engine and with a plain loop of `write` and `fdatasync`.
 //!
-//! All programs run in turns, in one process and on one disk, and another one begins in each round.
+//! The contenders run alternately, in one process and on one disk, in a new order each round.
 //! The tables are for people and have no limits to pass. Run it with `cargo xtask bench log`.
 
 mod contender;
@@ -68,7 +68,7 @@ fn main() -> Result<()> {
 }
 
 fn measure(arguments: &Arguments, dir: &Path) -> Result<()> {
-    println!("{}.\n", contender::PEER_CONFIGURATION);
+    println!("{}.\n", contender::RAFT_ENGINE_CONFIGURATION);
     println!(
         "{} rounds of {} ms, in turns.\n",
         arguments.rounds, arguments.millis
@@ -83,7 +83,7 @@ fn measure(arguments: &Arguments, dir: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Refuses a file system in memory, where a sync costs nothing.
+/// Rejects a file system in memory, where a sync costs nothing.
 fn check_disk(dir: &Path) -> Result<()> {
     const TMPFS: i64 = 0x0102_1994;
     let kind = rustix::fs::statfs(dir)
@@ -98,9 +98,9 @@ fn check_disk(dir: &Path) -> Result<()> {
     Ok(())
 }
 
-/// The given quantile of sorted values, in thousandths.
-fn quantile(sorted: &[u32], share: usize) -> f64 {
+/// Returns a quantile of sorted values. `per_mille` is 500 for the median.
+fn quantile(sorted: &[u32], per_mille: usize) -> f64 {
     sorted
-        .get(sorted.len() * share / 1000)
+        .get(sorted.len() * per_mille / 1000)
         .map_or(f64::NAN, |&value| f64::from(value))
 }

@@ -9,8 +9,8 @@ use anyhow::{Context, Result, ensure};
 use raft_engine::Engine;
 use raft_log::{Batch, Log, Options, Reader, Record};
 
-use crate::contender::{Entries, GROUP, Peer, peer_config_reading};
-use crate::entry::{Contents, ENTRY_BYTES, PeerEntry};
+use crate::contender::{Entries, GROUP, RaftEngine, raft_engine_read_config};
+use crate::entry::{Contents, ENTRY_BYTES, RaftEngineEntry};
 use crate::report::Spread;
 use crate::{Arguments, quantile};
 
@@ -25,22 +25,22 @@ const TAIL: u64 = 1024;
 pub fn run(arguments: &Arguments, dir: &Path) -> Result<()> {
     let contents = Contents::new();
     let ours = dir.join("read-ours");
-    let peers = dir.join("read-raft-engine");
+    let engine_dir = dir.join("read-raft-engine");
     let count = arguments.open_mib * (1 << 20) / (ENTRY_BYTES as u64 + 48);
     eprintln!("filling two logs of {} MiB", arguments.open_mib);
     fill(&ours, &contents, count)?;
-    Peer::open_for_reading(&peers, &contents)?.fill(count, BATCH)?;
-    open(arguments, &ours, &peers)?;
-    // The newest entries are written after opening, as in a running program.
+    RaftEngine::open_for_reading(&engine_dir, &contents)?.fill(count, BATCH)?;
+    open(arguments, &ours, &engine_dir)?;
+    // The newest entries are written after opening, as in a running application.
     let (mut log, _) = Log::open(&ours, Options::new("bench"))?;
     append(&mut log, &contents, count + TAIL)?;
-    let mut peer = Peer::open_for_reading(&peers, &contents)?;
+    let mut peer = RaftEngine::open_for_reading(&engine_dir, &contents)?;
     peer.fill(count + TAIL, BATCH)?;
     let engine = peer.engine();
     let last = log
         .last_index()
         .min(engine.last_index(GROUP).context("raft-engine is empty")?);
-    reads(arguments, &log.reader(), engine, last, &contents)
+    measure_reads(arguments, &log.reader(), engine, last, &contents)
 }
 
 fn fill(dir: &Path, contents: &Contents, count: u64) -> Result<()> {
@@ -90,7 +90,7 @@ fn scan(dir: &Path) -> Result<u64> {
 }
 
 /// Drops the cached pages of a directory's files.
-fn forget(dir: &Path) -> Result<()> {
+fn drop_page_cache(dir: &Path) -> Result<()> {
     for entry in std::fs::read_dir(dir)? {
         let file = File::open(entry?.path())?;
         file.sync_all()?;
@@ -99,7 +99,7 @@ fn forget(dir: &Path) -> Result<()> {
     Ok(())
 }
 
-fn open(arguments: &Arguments, ours: &Path, peers: &Path) -> Result<()> {
+fn open(arguments: &Arguments, ours: &Path, engine_dir: &Path) -> Result<()> {
     type Opening<'a> = (&'a str, &'a Path, Box<dyn Fn() -> Result<Duration> + 'a>);
     let timed_scan = || {
         let begun = Instant::now();
@@ -115,15 +115,15 @@ fn open(arguments: &Arguments, ours: &Path, peers: &Path) -> Result<()> {
     };
     let open_peer = || {
         let begun = Instant::now();
-        let engine = Engine::open(peer_config_reading(peers))?;
+        let engine = Engine::open(raft_engine_read_config(engine_dir))?;
         let took = begun.elapsed();
         drop(engine);
         Ok(took)
     };
-    let ways: [Opening<'_>; 3] = [
+    let cases: [Opening<'_>; 3] = [
         ("read + CRC-32C, one thread", ours, Box::new(timed_scan)),
         ("raft-log", ours, Box::new(open_ours)),
-        ("raft-engine", peers, Box::new(open_peer)),
+        ("raft-engine", engine_dir, Box::new(open_peer)),
     ];
     println!(
         "Opening a log of {} MiB, {BATCH} entries in a batch:\n",
@@ -132,20 +132,20 @@ fn open(arguments: &Arguments, ours: &Path, peers: &Path) -> Result<()> {
     println!("| side | cache | seconds (min–max) | MB/s |");
     println!("| --- | --- | --- | --- |");
     for (cache, cold) in [("warm", false), ("cold", true)] {
-        let mut took: Vec<Vec<f64>> = ways.iter().map(|_| Vec::new()).collect();
+        let mut took: Vec<Vec<f64>> = cases.iter().map(|_| Vec::new()).collect();
         for round in 0..arguments.rounds {
             eprintln!("open: {cache}, round {} of {}", round + 1, arguments.rounds);
-            for turn in 0..ways.len() {
-                let who = (turn + round) % ways.len();
-                let (_, dir, open) = &ways[who];
+            for turn in 0..cases.len() {
+                let position = (turn + round) % cases.len();
+                let (_, dir, open) = &cases[position];
                 if cold {
-                    forget(dir)?;
+                    drop_page_cache(dir)?;
                 }
                 let seconds = open()?.as_secs_f64();
-                took[who].push(seconds);
+                took[position].push(seconds);
             }
         }
-        for ((name, ..), took) in ways.iter().zip(took) {
+        for ((name, ..), took) in cases.iter().zip(took) {
             let spread = Spread::of(took);
             let rate = (arguments.open_mib << 20) as f64 / 1e6 / spread.median;
             println!("| {name} | {cache} | {} | {rate:.0} |", spread.show(3));
@@ -158,7 +158,7 @@ fn open(arguments: &Arguments, ours: &Path, peers: &Path) -> Result<()> {
 /// A kind of read. Returns the number of entries.
 type Read<'a> = (&'a str, &'a str, Box<dyn FnMut(u64) -> Result<usize> + 'a>);
 
-fn reads(
+fn measure_reads(
     arguments: &Arguments,
     reader: &Reader,
     engine: &Engine,
@@ -183,10 +183,10 @@ fn reads(
     };
     let range_ours = |index| Ok(reader.read(index, RANGE_BYTES)?.len());
     let range_peer = |index| {
-        let mut entries: Vec<PeerEntry> = Vec::new();
+        let mut entries: Vec<RaftEngineEntry> = Vec::new();
         Ok(engine.fetch_entries_to::<Entries>(GROUP, index, index + range, None, &mut entries)?)
     };
-    let mut ways: [Read<'_>; 6] = [
+    let mut cases: [Read<'_>; 6] = [
         ("one entry, anywhere", "raft-log", Box::new(one_ours)),
         ("one entry, anywhere", "raft-engine", Box::new(one_peer)),
         ("64 KiB, anywhere", "raft-log", Box::new(range_ours)),
@@ -194,19 +194,19 @@ fn reads(
         ("one of the last 1024", "raft-log", Box::new(one_ours)),
         ("one of the last 1024", "raft-engine", Box::new(one_peer)),
     ];
-    let mut found: Vec<Vec<(f64, f64, f64)>> = ways.iter().map(|_| Vec::new()).collect();
+    let mut samples_by_case: Vec<Vec<(f64, f64, f64)>> = cases.iter().map(|_| Vec::new()).collect();
     let mut state = 1_u64;
     for round in 0..arguments.rounds {
         eprintln!("read: round {} of {}", round + 1, arguments.rounds);
-        for turn in 0..ways.len() {
-            let who = (turn + round) % ways.len();
-            let (what, _, read) = &mut ways[who];
-            let span = if what.contains("last") {
+        for turn in 0..cases.len() {
+            let position = (turn + round) % cases.len();
+            let (read_kind, _, read) = &mut cases[position];
+            let span = if read_kind.contains("last") {
                 TAIL
             } else {
                 last - range
             };
-            let lowest = if what.contains("last") {
+            let lowest = if read_kind.contains("last") {
                 last - TAIL
             } else {
                 0
@@ -230,16 +230,16 @@ fn reads(
                 quantile(&took, 500) / 1e3,
                 quantile(&took, 990) / 1e3,
             );
-            found[who].push(sample);
+            samples_by_case[position].push(sample);
         }
     }
     println!("Random reads in one thread, with a warm cache:\n");
     println!("| read | side | µs per read (min–max) | p50 µs | p99 µs |");
     println!("| --- | --- | --- | --- | --- |");
-    for ((what, name, _), samples) in ways.iter().zip(&found) {
+    for ((read_kind, name, _), samples) in cases.iter().zip(&samples_by_case) {
         let spread = |of: fn(&(f64, f64, f64)) -> f64| Spread::of(samples.iter().map(of));
         println!(
-            "| {what} | {name} | {} | {:.2} | {:.2} |",
+            "| {read_kind} | {name} | {} | {:.2} | {:.2} |",
             spread(|sample| sample.0).show(2),
             spread(|sample| sample.1).median,
             spread(|sample| sample.2).median

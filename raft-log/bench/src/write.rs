@@ -5,15 +5,15 @@ use std::time::Duration;
 
 use anyhow::Result;
 
-use crate::contender::{Background, Bare, Blocking, Contender, Peer, Work};
+use crate::contender::{BackgroundLog, BareLoop, BlockingLog, Contender, RaftEngine, RoundResult};
 use crate::entry::{Contents, ENTRY_BYTES};
 use crate::report::Spread;
 use crate::{Arguments, quantile};
 
-/// Time for writing before the measurement, so that all programs use existing files.
+/// Time for writing before the measurement, so that all contenders use existing files.
 const WARM_UP: Duration = Duration::from_millis(400);
 
-/// The result of one program in one round.
+/// The result of one contender in one round.
 struct Sample {
     rate: f64,
     p50_us: f64,
@@ -22,19 +22,19 @@ struct Sample {
     bytes_per_byte: Option<f64>,
 }
 
-/// Measures all programs at all sizes, and prints a table for each size.
+/// Measures all contenders at all sizes, and prints a table for each size.
 pub fn run(arguments: &Arguments, dir: &Path) -> Result<()> {
     let contents = Contents::new();
     let mut contenders: Vec<Box<dyn Contender>> = vec![
-        Box::new(Bare::open(&dir.join("bare"), &contents)?),
-        Box::new(Blocking::open(&dir.join("blocking"), &contents)?),
-        Box::new(Background::open_single(&dir.join("single"), &contents)?),
-        Box::new(Background::open_grouped(&dir.join("grouped"), &contents)?),
-        Box::new(Peer::open(&dir.join("raft-engine"), &contents)?),
+        Box::new(BareLoop::open(&dir.join("bare"), &contents)?),
+        Box::new(BlockingLog::open(&dir.join("blocking"), &contents)?),
+        Box::new(BackgroundLog::open_single(&dir.join("single"), &contents)?),
+        Box::new(BackgroundLog::open_grouped(&dir.join("grouped"), &contents)?),
+        Box::new(RaftEngine::open(&dir.join("raft-engine"), &contents)?),
     ];
     for contender in &mut contenders {
         eprintln!("warm-up: {}", contender.name());
-        // Until each has compacted, and uses existing files.
+        // Write until the contender has compacted its log, and reuses existing files.
         contender.run(1024, 4 * WARM_UP)?;
     }
     for &entries in &arguments.entries {
@@ -46,12 +46,12 @@ pub fn run(arguments: &Arguments, dir: &Path) -> Result<()> {
                 arguments.rounds
             );
             for turn in 0..contenders.len() {
-                // Another program begins in each round.
-                let who = (turn + round) % contenders.len();
-                let contender = &mut contenders[who];
-                let samples = &mut samples[who];
+                // Each round starts with another contender.
+                let position = (turn + round) % contenders.len();
+                let contender = &mut contenders[position];
+                let samples = &mut samples[position];
                 contender.run(entries, arguments.time() / 10)?;
-                let sample = judge(contender.run(entries, arguments.time())?);
+                let sample = summarize(contender.run(entries, arguments.time())?);
                 samples.push(sample);
             }
         }
@@ -64,7 +64,7 @@ pub fn run(arguments: &Arguments, dir: &Path) -> Result<()> {
     Ok(())
 }
 
-fn judge(mut work: Work) -> Sample {
+fn summarize(mut work: RoundResult) -> Sample {
     work.latencies.sort_unstable();
     let commits = work.latencies.len() as f64;
     let payload = (work.entries * ENTRY_BYTES as u64) as f64;
@@ -72,8 +72,8 @@ fn judge(mut work: Work) -> Sample {
         rate: work.entries as f64 / work.seconds,
         p50_us: quantile(&work.latencies, 500) / 1e3,
         p99_us: quantile(&work.latencies, 990) / 1e3,
-        syncs_per_commit: work.counted.map(|(syncs, _)| syncs as f64 / commits),
-        bytes_per_byte: work.counted.map(|(_, bytes)| bytes as f64 / payload),
+        syncs_per_commit: work.syncs_and_bytes.map(|(syncs, _)| syncs as f64 / commits),
+        bytes_per_byte: work.syncs_and_bytes.map(|(_, bytes)| bytes as f64 / payload),
     }
 }
 

@@ -15,7 +15,8 @@ pub struct SimFile {
     disk: SimDisk,
     inode: u64,
     path: Arc<Path>,
-    /// The boot of the machine in which it was opened. Later it is invalid.
+    /// The boot of the machine in which the file was opened. In a later boot, the handle is
+    /// invalid.
     boot: u64,
     /// Whether only reading is allowed.
     read_only: bool,

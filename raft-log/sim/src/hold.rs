@@ -1,4 +1,4 @@
-//! Operations that wait until a test releases them.
+//! Blocks file operations until a test releases them.
 
 use std::path::{Path, PathBuf};
 use std::sync::PoisonError;
@@ -21,7 +21,7 @@ impl HoldState {
     }
 }
 
-/// Operations wait while this exists. See [`SimDisk::hold`].
+/// A guard that blocks file operations until it is dropped. See [`SimDisk::hold`].
 #[derive(Debug)]
 pub struct Hold {
     disk: SimDisk,

@@ -33,8 +33,8 @@
 //! | `EIO` and `ENOSPC` | `Fault::Io`, `Fault::NoSpace`, `SimDisk::fail_read`, `SimDisk::set_capacity` |
 //! | a failed sync drops pages, and the next one succeeds | `Fault::Io`; the page cache shows them until `SimDisk::evict` |
 //! | a sync or write reports success without doing anything | `Fault::Lie`, `SimDisk::lie_from`, `SimDisk::set_lying` |
-//! | a write or read at the wrong place | `SimDisk::misdirect_write`, `SimDisk::misdirect_read` |
-//! | damaged, lost and exchanged files | `SimDisk::rot`, `SimDisk::break_sector`, `SimDisk::lose` |
+//! | a write or read at the wrong location | `SimDisk::misdirect_write`, `SimDisk::misdirect_read` |
+//! | corrupt, lost and exchanged files | `SimDisk::rot`, `SimDisk::break_sector`, `SimDisk::lose` |
 //! | an operation that hangs | `SimDisk::hold`, for tests with threads |
 //! | a slow disk | `SimDisk::set_latency`, `Fault::Slow`, in virtual time |
 //!
@@ -66,7 +66,7 @@ use state::{Misdirection, Planned, ReadFault, State};
 /// The unit of an atomic write. Only [`Tear::Bytes`] tears a sector.
 pub const SECTOR_BYTES: usize = 512;
 
-/// What goes wrong with an operation.
+/// A fault that is injected into a file operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Fault {
@@ -226,9 +226,9 @@ impl SimDisk {
     }
 
     /// Lets the operation with this number, if it is a write, change byte `offset` of `file`
-    /// instead. The wrong place is durable at once, and within the length of that file. The write
-    /// reports success, and the right place shows the bytes until [`SimDisk::evict`] or a power
-    /// failure.
+    /// instead. The wrong location is durable at once, and within the length of that file. The
+    /// write reports success, and the right location shows the bytes until [`SimDisk::evict`] or a
+    /// power failure.
     pub fn misdirect_write(&self, operation: u64, file: &Path, offset: u64) {
         let file = file.to_path_buf();
         let planned = Planned::Elsewhere(Misdirection { file, offset });

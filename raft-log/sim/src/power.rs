@@ -43,12 +43,12 @@ pub enum Change {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Fate {
-    /// It becomes durable.
+    /// The change becomes durable.
     Kept,
-    /// It is lost. The old content stays.
+    /// The change is lost. The old content stays.
     Lost,
-    /// It is lost, and the bytes of a write read as zeros, except in sectors that it would not have
-    /// changed.
+    /// The change is lost, and the bytes of a write read as zeros, except in sectors that it would
+    /// not have changed.
     Zeroed,
     /// Parts of a write become durable. The others keep the old content. Other changes are lost.
     Torn(Tear),
@@ -79,19 +79,20 @@ pub enum Tear {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Keep {
-    /// None.
+    /// No change survives.
     Nothing,
-    /// All.
+    /// All changes survive.
     All,
     /// This number of changes at the start.
     First(usize),
-    /// All except this one.
+    /// All changes except the one with this number.
     Without(usize),
-    /// All except this one, which reads as zeros.
+    /// All changes except the one with this number, which reads as zeros.
     Zeroed(usize),
-    /// All before this one, and parts of this one. See [`Fate::Torn`].
+    /// All changes before the one with this number, and parts of that change. See [`Fate::Torn`].
     Torn(usize, Tear),
-    /// All before this one, and parts of this one. See [`Fate::TornZeroed`].
+    /// All changes before the one with this number, and parts of that change. See
+    /// [`Fate::TornZeroed`].
     TornZeroed(usize, Tear),
     /// A random fate for each change. The seed determines them.
     Random(u64),

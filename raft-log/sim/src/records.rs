@@ -1,4 +1,4 @@
-//! Finds the records in a segment, so that a test can aim its damage at them.
+//! Finds the records in a segment, so that a test can corrupt a specific record.
 
 use std::ops::Range;
 
@@ -12,11 +12,11 @@ const TYPE_TRUNCATE: u8 = 3;
 /// A record in a segment.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FoundRecord {
-    /// Its header and its payload in the file.
+    /// The byte range of the header and the payload in the file.
     pub bytes: Range<usize>,
-    /// Its index and term, if it is an entry.
+    /// The index and the term, if the record is an entry.
     pub entry: Option<RecordId>,
-    /// Whether it is a truncation.
+    /// Whether the record is a truncation.
     pub truncates: bool,
 }
 

@@ -40,12 +40,12 @@ pub(super) enum Pending {
 }
 
 impl Pending {
-    /// Whether it changes the content or the length of this file.
+    /// Whether this change affects the content or the length of this file.
     pub(super) fn is_of_file(&self, file: u64) -> bool {
         matches!(self, Self::Write { inode, .. } | Self::Length { inode, .. } if *inode == file)
     }
 
-    /// Whether it creates or renames a directory in `parent`.
+    /// Whether this change creates or renames a directory in `parent`.
     pub(super) fn is_directory_in(&self, parent: Option<&Path>) -> bool {
         matches!(self, Self::Directory { dir } | Self::DirectoryName { to: dir, .. } if dir.parent() == parent)
     }
@@ -70,9 +70,10 @@ pub(super) enum NameChange {
 
 #[derive(Clone, Debug, Default)]
 pub(super) struct Dir {
-    /// It stays the same when the directory is renamed.
+    /// The id of the directory, which stays the same when it is renamed.
     pub(super) id: u64,
-    /// Its path after a power failure. None if another directory has durably replaced it.
+    /// The path of the directory after a power failure. None if another directory has durably
+    /// replaced it.
     durable_path: Option<PathBuf>,
     pub(super) live: BTreeMap<String, u64>,
     durable: BTreeMap<String, u64>,
@@ -92,7 +93,7 @@ pub(super) enum ReadFault {
     Elsewhere(Misdirection),
 }
 
-/// The wrong place of a misdirected read or write.
+/// The wrong location of a misdirected read or write.
 #[derive(Clone, Debug)]
 pub(super) struct Misdirection {
     pub(super) file: PathBuf,
@@ -197,7 +198,7 @@ impl State {
         self.elapsed += latency.copied().unwrap_or_default();
     }
 
-    /// Counts a read. Returns its wrong place, if one is planned.
+    /// Counts a read. Returns its wrong location, if one is planned.
     pub(super) fn read(&mut self) -> io::Result<Option<Misdirection>> {
         self.reads += 1;
         match self.read_faults.remove(&self.reads) {
@@ -224,8 +225,8 @@ impl State {
         planned
     }
 
-    /// Called at the moment of a possible power failure: when the change of an operation is
-    /// pending, and before a sync does anything.
+    /// Saves a copy of the state, if a recording is active. Called at the moment of a possible
+    /// power failure: when the change of an operation is pending, and before a sync does anything.
     fn record(&mut self) {
         if let Some(mut states) = self.recording.take() {
             states.push(self.clone());
@@ -241,8 +242,8 @@ impl State {
         }
     }
 
-    /// Changes names. After a power failure the change is pending, and after an error it is not
-    /// done.
+    /// Creates, renames or removes a name in a directory. After a power failure the change is
+    /// pending, and after an error it is not done.
     pub(super) fn change<T>(
         &mut self,
         change: impl FnOnce(&mut Self) -> io::Result<(T, Pending)>,
@@ -299,7 +300,10 @@ impl State {
 
     /// The names of the directories in a directory.
     pub(super) fn subdirectories(&self, dir: &Path) -> impl Iterator<Item = String> {
-        let inside = self.dirs.keys().filter(move |it| it.parent() == Some(dir));
+        let inside = self
+            .dirs
+            .keys()
+            .filter(move |path| path.parent() == Some(dir));
         inside.filter_map(|path| name_of(path).ok())
     }
 
@@ -414,7 +418,7 @@ impl State {
         result
     }
 
-    /// Writes to a wrong place, durably.
+    /// Writes to a wrong location, durably.
     fn write_elsewhere(&mut self, place: &Misdirection, bytes: &[u8]) {
         let inode = self.inode_of(&place.file);
         let Some(node) = inode.and_then(|inode| self.inodes.get_mut(&inode)) else {
@@ -558,8 +562,9 @@ impl State {
             node.drop_pending();
         }
 
-        let dirs = std::mem::take(&mut self.dirs).into_values();
-        let dirs = dirs.chain(std::mem::take(&mut self.replaced_dirs));
+        let dirs = std::mem::take(&mut self.dirs)
+            .into_values()
+            .chain(std::mem::take(&mut self.replaced_dirs));
         self.dirs = dirs
             .filter_map(|dir| Some((dir.durable_path.clone()?, dir)))
             .collect();

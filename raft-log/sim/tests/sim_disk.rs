@@ -56,7 +56,7 @@ fn any_subset_of_the_pending_writes_can_survive() {
     for at in 0..3 {
         file.write_all_at(&[2], at).unwrap();
     }
-    // Of two writes to the same place, the later one may survive alone.
+    // Of two writes to the same offset, the later one may survive alone.
     file.write_all_at(&[3], 0).unwrap();
     for subset in 0..16_u8 {
         let disk = disk.fork();
@@ -97,7 +97,7 @@ fn a_write_is_torn_at_sectors_and_at_bytes() {
                 .chain(&bytes[1537..])
                 .all(|&byte| byte == 1)
         );
-        // The places where the content changes, with the new byte.
+        // The offsets where the content changes, with the new byte.
         let mut runs: Vec<(usize, u8)> = Vec::new();
         for (at, &byte) in bytes.iter().enumerate() {
             if runs.last().is_none_or(|run| run.1 != byte) {
@@ -583,7 +583,10 @@ fn files_after(disk: &SimDisk, keep: Keep) -> Vec<String> {
     let disk = disk.fork();
     disk.restart(keep);
     let files = disk.files();
-    files.iter().map(|it| it.display().to_string()).collect()
+    files
+        .iter()
+        .map(|file| file.display().to_string())
+        .collect()
 }
 
 #[test]

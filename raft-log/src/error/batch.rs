@@ -1,4 +1,5 @@
-//! Invalid batches. They are bugs of the caller, and nothing of them is written.
+//! The errors for invalid batches. An invalid batch is a bug in the caller, and none of it is
+//! written.
 
 use thiserror::Error;
 
@@ -49,9 +50,9 @@ pub enum InvalidBatch {
     TruncateRange {
         /// The given index.
         index: u64,
-        /// The lowest allowed.
+        /// The lowest allowed index.
         first: u64,
-        /// The highest allowed.
+        /// The highest allowed index.
         last: u64,
     },
     /// The index of a compaction is after the last record.
@@ -59,9 +60,9 @@ pub enum InvalidBatch {
     CompactRange {
         /// The given index.
         index: u64,
-        /// The lowest allowed.
+        /// The lowest allowed index.
         first: u64,
-        /// The highest allowed.
+        /// The highest allowed index.
         last: u64,
     },
     /// A compaction would remove records that the newest snapshot does not cover.
@@ -117,7 +118,7 @@ pub enum InvalidBatch {
         /// The index of the snapshot.
         index: u64,
     },
-    /// The snapshot is not a file of this log, or no longer.
+    /// The snapshot is not a file of this log, or its file was replaced or removed.
     #[error("the snapshot for index {index} is no longer a file of this log; create it again")]
     SnapshotForeign {
         /// The index of the snapshot.
@@ -130,12 +131,12 @@ pub enum InvalidBatch {
         what: Oversized,
         /// The size of the oversized part, in bytes.
         bytes: u64,
-        /// The limit.
+        /// The size limit, in bytes.
         max: u64,
     },
 }
 
-/// What is too large in a batch.
+/// The part of a batch that exceeds its size limit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Oversized {

@@ -1,4 +1,4 @@
-//! Messages whose text depends on the values in them.
+//! Tests of the error messages whose text depends on the error's values.
 
 use std::io;
 use std::path::Path;
@@ -56,7 +56,7 @@ fn an_empty_range_is_not_shown() {
     says(compact(1, 0), "there is nothing to compact");
 }
 
-/// Each limit is named with what broke it, as a caller meets it.
+/// A size error from `Log::commit` names the oversized part, its size and the limit.
 #[test]
 fn errors_name_the_limit_and_the_value() {
     use crate::{Batch, Log, Record};

@@ -45,7 +45,7 @@ pub(crate) const LOCK_FILE: &str = "lock";
 /// The lock on a directory of [`OsFiles`]. Dropping it releases it.
 ///
 /// It consists of a lock on a file and a lock on the directory. Network file systems enforce only
-/// the file lock across machines. The directory lock still holds if somebody deletes the file.
+/// the file lock across machines. The directory lock still holds if the file is deleted.
 #[derive(Debug)]
 #[must_use = "the lock is released as soon as it is dropped"]
 pub struct OsLock(Vec<File>);
@@ -67,7 +67,8 @@ impl OsLock {
             }
         }
 
-        // Some systems cannot open a directory, or cannot lock one. There, the file must do.
+        // Some systems cannot open a directory, or cannot lock one. There, the file lock has to
+        // suffice.
         if let Ok(dir) = File::open(dir) {
             match FileExt::try_lock(&dir) {
                 Ok(()) => lock.0.push(dir),
@@ -81,8 +82,8 @@ impl OsLock {
 
 impl Drop for OsLock {
     fn drop(&mut self) {
-        // Closing a file is not enough: while another thread starts a program, the new process
-        // has a copy of each descriptor, and so of the lock. After an error, closing must do.
+        // Closing a file is not enough: while another thread spawns a process, the child has a copy
+        // of each descriptor, and so of the lock. If unlocking fails, closing has to suffice.
         for file in &self.0 {
             let _ = FileExt::unlock(file);
         }
@@ -90,10 +91,12 @@ impl Drop for OsLock {
 }
 
 impl OsFiles {
-    /// Makes the name of a directory durable, as far as that is up to this process.
+    /// Syncs `parent`, to make the name of a directory in it durable. Succeeds if this process
+    /// cannot sync `parent`.
     fn sync_name(&self, parent: &Path) -> io::Result<()> {
-        // Then the parent belongs to another user, or to a file system that cannot be written,
-        // such as the image of a container. Its owner has created the directory, or mounted it.
+        // These errors mean that the parent belongs to another user, or to a file system that
+        // cannot be written, such as the image of a container. Its owner has created the directory,
+        // or mounted it.
         let is_not_ours = |error: &io::Error| {
             use io::ErrorKind::{InvalidInput, PermissionDenied, ReadOnlyFilesystem, Unsupported};
             matches!(
@@ -116,12 +119,13 @@ impl Files for OsFiles {
     fn create_dir(&self, dir: &Path) -> io::Result<()> {
         let parent = match dir.parent() {
             Some(parent) if !parent.as_os_str().is_empty() => parent,
-            // The parent of a relative path with one part is an empty path.
+            // The parent of a relative path with one component is an empty path.
             _ => Path::new("."),
         };
 
         if dir.is_dir() {
-            // The files do not depend on the file system above theirs, which may even hang.
+            // Do not sync the parent of a mount point: the log does not depend on that file system,
+            // which may even hang.
             if system::is_mount_point(dir, parent).unwrap_or(false) {
                 return Ok(());
             }
@@ -133,7 +137,7 @@ impl Files for OsFiles {
         self.create_dir(parent)?;
 
         match system::create_private_dir(dir) {
-            // Another process may have created it just now.
+            // Another process may have created the directory just now.
             Err(error) if error.kind() != io::ErrorKind::AlreadyExists => return Err(error),
             _ => {}
         }
@@ -242,7 +246,7 @@ mod tests {
         assert!(OsFiles.lock(dir.path()).unwrap().is_some());
     }
 
-    /// Of a process on another machine, only the lock on the file arrives here. F-L14.
+    /// A process on another machine is visible only through its lock on the file. F-L14.
     #[test]
     fn a_holder_on_another_machine_excludes_writers_and_readers() {
         let dir = tempfile::tempdir().unwrap();
@@ -276,7 +280,7 @@ mod tests {
         assert_eq!(OsFiles.list(dir.path()).unwrap(), Vec::<String>::new());
     }
 
-    /// Like squashfs and other images, `/proc` refuses every sync.
+    /// Like squashfs and other images, `/proc` rejects every sync.
     #[cfg(target_os = "linux")]
     #[test]
     fn the_parent_of_a_directory_need_not_support_syncs() {

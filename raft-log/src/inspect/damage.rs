@@ -1,4 +1,4 @@
-//! Lists all damaged files of a log that is not open.
+//! Lists all corrupt files of a log that is not open.
 
 use super::Inspection;
 use crate::check::{SegmentCheck, check_superblock};
@@ -11,7 +11,7 @@ use crate::segment::SegmentDir;
 use crate::snapshot::{SnapshotReader, parse_name};
 use crate::superblock::Superblock;
 
-/// Limit on the number of missing segments that are listed.
+/// The maximum number of missing segments that are listed.
 const MISSING_MAX: usize = 1000;
 
 impl<F: Files> Inspection<F> {
@@ -24,7 +24,10 @@ impl<F: Files> Inspection<F> {
         let mut damage = Vec::from_iter(check_superblock(&self.files, &self.dir).err());
         damage.extend(self.damaged_segments(&names.numbers));
 
-        let finished = names.snapshots.iter().filter(|it| parse_name(it).is_some());
+        let finished = names
+            .snapshots
+            .iter()
+            .filter(|name| parse_name(name).is_some());
         for name in finished {
             let opened = SnapshotReader::open_file(&self.files, &self.dir.join(name));
             let verified = opened.and_then(SnapshotReader::verify);
@@ -43,9 +46,9 @@ impl<F: Files> Inspection<F> {
         let mut check = SegmentCheck::with_watermark(facts.watermark);
 
         // A forged superblock may list any number of segments.
-        let in_use = (facts.segment_first.max(1)..=facts.segment_last).rev();
-        let in_use = in_use.take(numbers.len() + MISSING_MAX);
-        in_use
+        (facts.segment_first.max(1)..=facts.segment_last)
+            .rev()
+            .take(numbers.len() + MISSING_MAX)
             .filter_map(|number| read(&dir, number, &mut check).err())
             .collect()
     }
@@ -58,8 +61,12 @@ impl<F: Files> Inspection<F> {
         let dir = SegmentDir::for_reading(self.files.clone(), &self.dir, &origin.identity);
         let mut check = SegmentCheck::with_watermark(Position::default());
 
-        // The last files may only be prepared, so errors count after the first intact one.
-        let results = numbers.iter().rev().map(|&it| read(&dir, it, &mut check));
+        // The last files may be prepared but unused, so ignore their errors until a segment is
+        // intact or has a corrupt record.
+        let results = numbers
+            .iter()
+            .rev()
+            .map(|&number| read(&dir, number, &mut check));
         let is_unused = |result: &Result<bool, OpenError>| match result {
             Err(OpenError::Corrupt { what, .. }) => !matches!(what, Damage::Record { .. }),
             _ => false,

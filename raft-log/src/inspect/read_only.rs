@@ -11,7 +11,7 @@ use crate::salvage::FlippedBit;
 /// The smallest part of a file that the operating system reads from a disk.
 const PAGE_BYTES: u64 = 4096;
 
-/// Another file system, restricted to reading. All changes fail.
+/// A wrapper that restricts a file system to reading. All changes fail.
 #[derive(Clone, Debug)]
 pub struct ReadOnly<F: Files> {
     files: F,
@@ -32,7 +32,7 @@ impl<F: Files> ReadOnly<F> {
         Self::corrected(files, Vec::new())
     }
 
-    /// Shows the files as they were before these bits were flipped.
+    /// Creates a view of the files as they were before these bits were flipped.
     pub fn corrected(files: F, flipped: Vec<FlippedBit>) -> Self {
         ReadOnly {
             files,
@@ -41,8 +41,8 @@ impl<F: Files> ReadOnly<F> {
         }
     }
 
-    /// Shows the files with wrong bytes in place of the bytes that the disk cannot read. A bad
-    /// sector then loses no more data than any other corruption.
+    /// Creates a view of the files with filler bytes in place of the bytes that the disk cannot
+    /// read. A bad sector then loses no more data than any other corruption.
     pub(crate) fn for_salvage(files: F) -> Self {
         ReadOnly {
             skips_bad_sectors: true,
@@ -109,12 +109,13 @@ impl<H: FileHandle> ReadOnlyFile<H> {
             result => return result,
         }
 
-        // The error may concern a later page.
+        // The bad sector may be in a later page, so retry with only the first page.
         let rest = (PAGE_BYTES - offset % PAGE_BYTES).min(self.len()?.saturating_sub(offset));
         let (page, _) = buf.split_at_mut(buf.len().min(rest as usize));
         match self.file.read_at(page, offset) {
             Err(error) if is_bad_sector(&error) => {
-                // Zeros would say that nothing was written here.
+                // Fill the page with nonzero bytes, because zeros would mean that nothing was
+                // written here.
                 page.fill(0x55);
                 Ok(page.len())
             }

@@ -20,7 +20,7 @@ use crate::superblock::{SUPERBLOCK, Superblock};
 #[derive(Debug)]
 #[non_exhaustive]
 pub struct Verified<F: Files> {
-    /// What the next opening will find and do.
+    /// The state that the next [`Log::open`](crate::Log::open) will recover.
     pub recovery: Recovery,
     /// The identity of the log.
     pub identity: Vec<u8>,
@@ -35,7 +35,7 @@ pub struct Verified<F: Files> {
     pub end: Position,
     /// Everything before this position is known to have been durable.
     pub durable: Position,
-    /// Reads the verified records. After the inspection has ended, they may be
+    /// A reader for the verified records. After the inspection has ended, they may be
     /// [compacted](crate::ReadError::Compacted).
     pub reader: Reader<ReadOnly<F>>,
     /// The newest snapshot. It stays readable when it is replaced.
@@ -51,8 +51,8 @@ impl<F: Files> Inspection<F> {
     /// or [`OpenError::Io`].
     pub fn verify(&self) -> Result<Verified<F>, OpenError> {
         let Survey::Log(Names { numbers, snapshots }) = survey(&self.files, &self.dir)? else {
-            // The log was there when the inspection began. Somebody has removed its files in spite
-            // of the lock.
+            // The log was there when the inspection began. Another process has removed its files in
+            // spite of the lock.
             let superblock = self.dir.join(SUPERBLOCK);
             return Err(OpenError::corrupt(
                 &superblock,

@@ -1,7 +1,8 @@
 //! Locates a single flipped bit by the checksum that it has broken.
 //!
-//! Each bit changes a CRC-32C in its own way. Other damage looks like one flipped bit by chance, in
-//! about one of 30,000 cases for 16 KiB. So a correction is a last resort, and nodes never use it.
+//! Each bit changes a CRC-32C in its own way. Other corruption looks like one flipped bit by
+//! chance, in about one of 30,000 cases for 16 KiB. So a correction is a last resort, and nodes
+//! never use it.
 
 use std::io;
 use std::path::PathBuf;
@@ -14,19 +15,20 @@ use crate::segment::{Segment, Window};
 
 /// The polynomial of CRC-32C, with its bits reversed.
 const POLYNOMIAL: u32 = 0x82f6_3b78;
-/// With more bytes, a wrong correction would be too likely.
+/// The maximum length of data in which a flipped bit is searched for. With more bytes, a wrong
+/// correction would be too likely.
 const CORRECTED_BYTES_MAX: usize = 128 << 10;
-/// A record begins with the checksums of its header and of its payload.
+/// The size of each of the two checksums, of header and payload, with which a record begins.
 const CHECKSUM_BYTES: usize = 4;
 
 /// A bit of a file that differs from what was written.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FlippedBit {
-    /// The file.
+    /// The path of the file.
     pub file: PathBuf,
-    /// The offset of its byte.
+    /// The file offset of the byte that contains the bit.
     pub offset: u64,
-    /// The bit in that byte.
+    /// The mask of the bit within its byte.
     pub mask: u8,
 }
 
@@ -44,7 +46,7 @@ pub fn find_flipped_bit(length: usize, computed: u32, stored: u32) -> Option<(us
         return None;
     }
 
-    // The effect of a bit is that of the next one, after one more step of the CRC.
+    // A bit's effect on the checksum is that of the next bit, after one more step of the CRC.
     let mut effect = 1_u32;
     for bit in (0..8 * length).rev() {
         effect = (effect >> 1) ^ ((effect & 1) * POLYNOMIAL);
@@ -62,14 +64,15 @@ impl<F: Files> Remains<F> {
     pub fn flipped_bits(&self) -> Vec<FlippedBit> {
         let mut found = Vec::new();
         for segment in self.segments() {
-            // The bits before an error still count.
+            // Ignore a read error, and keep the flipped bits found before it.
             let _ = search_segment(&segment, &mut found);
         }
         found
     }
 }
 
-/// Examines each damaged record whose start is known from the record before it.
+/// Searches for a flipped bit in each corrupt record whose start is known from the record before
+/// it.
 fn search_segment<F: Files>(segment: &Segment<F>, found: &mut Vec<FlippedBit>) -> io::Result<()> {
     let mut window = segment.window();
     let mut offset = HEADER_BYTES;
@@ -103,7 +106,8 @@ fn search_segment<F: Files>(segment: &Segment<F>, found: &mut Vec<FlippedBit>) -
     }
 }
 
-/// The flipped bit of a record with an intact header, counted from the start of the record.
+/// Finds the flipped bit of a record with an intact header. Its byte is counted from the start of
+/// the record.
 fn in_payload<F: Files>(
     window: &mut Window<'_, F>,
     offset: u32,
@@ -126,7 +130,8 @@ fn in_payload<F: Files>(
     Ok(Some((in_record, mask)))
 }
 
-/// The corrected header of a record, and its flipped bit. The payload must confirm the header.
+/// Finds a flipped bit in a record header, and returns it with the corrected header. The payload
+/// must confirm the header.
 fn in_header<F: Files>(
     segment: &Segment<F>,
     window: &mut Window<'_, F>,

@@ -1,4 +1,4 @@
-//! Finds every readable entry and snapshot file in a directory, so that damaged logs can complete
+//! Finds every readable entry and snapshot file in a directory, so that corrupt logs can complete
 //! each other.
 
 use std::collections::BTreeMap;
@@ -21,7 +21,8 @@ use crate::snapshot::format::{FOOTER_BYTES, Footer, decode_mark, split_block};
 use crate::snapshot::{self, SnapshotId};
 use crate::superblock::read_full;
 
-/// A read skips at most about this many bytes to find its first entry.
+/// The approximate maximum size of a chunk. A read skips at most this many bytes to find its first
+/// entry.
 const CHUNK_BYTES: u32 = 1 << 20;
 
 /// Consecutive entries of one term.
@@ -37,7 +38,7 @@ pub struct Run {
     pub term_before: Option<u64>,
 }
 
-/// A run, or a part of one, with its place.
+/// A run of entries, or a part of one, with its byte range in a segment.
 struct Chunk {
     run: Run,
     segment: u64,
@@ -59,8 +60,8 @@ impl Chunk {
 /// Everything readable in the directory of a log: also entries that were truncated or compacted,
 /// and the files that a [repair](crate::salvage::Salvage::repair) has kept.
 ///
-/// It takes no lock and changes nothing, so the log may be open. What the log removes later can no
-/// longer be read.
+/// `Remains` takes no lock and changes nothing, so the log may be open. Files that the log removes
+/// later can no longer be read.
 ///
 /// An entry here may never have been committed. Use it only where its index and term say that it
 /// belongs (Raft's Log Matching).
@@ -68,10 +69,10 @@ pub struct Remains<F: Files = OsFiles> {
     segment_dir: SegmentDir<ReadOnly<F>>,
     /// The header of each segment, by the number in the name of its file.
     headers: BTreeMap<u64, SegmentHeader>,
-    /// The chunks in each layer are in ascending order, and share no entry. So there are as many
-    /// layers as an entry has copies.
+    /// All chunks, arranged in layers. The chunks in each layer are in ascending order, and share
+    /// no entry. So there are as many layers as an entry has copies.
     layers: Vec<Vec<Chunk>>,
-    /// The snapshots that records name.
+    /// The snapshots that marks and checkpoints refer to.
     marks: Vec<SnapshotId>,
     /// The last metadata for each segment and term, with the last entry after its batch.
     metadata: BTreeMap<(u64, u64), (RecordId, Vec<u8>)>,
@@ -91,8 +92,9 @@ impl<F: Files> Remains<F> {
     /// Segments that cannot be read are skipped.
     pub fn scan(files: F, dir: &Path) -> Result<Self, OpenError> {
         let files = ReadOnly::for_salvage(files);
-        let names = files.list(dir);
-        let names = names.map_err(|source| Failure::new("list the directory", dir, source))?;
+        let names = files
+            .list(dir)
+            .map_err(|source| Failure::new("list the directory", dir, source))?;
         let numbers = Names::of(&names).numbers;
 
         let origin = match read_superblock(&files, dir, &names)? {
@@ -112,7 +114,7 @@ impl<F: Files> Remains<F> {
 
         let mut chunks = Vec::new();
         for number in numbers {
-            // The records before an error still count.
+            // Ignore a read error, and keep the records found before it.
             let _ = remains.scan_segment(number, &mut chunks);
         }
         remains.layers = into_layers(chunks);
@@ -134,7 +136,7 @@ impl<F: Files> Remains<F> {
             let RecordHeader { index, term, .. } = header;
 
             let mut body = Vec::new();
-            // The record was valid a moment ago.
+            // The record was valid a moment ago. Skip it if the second read finds it corrupt.
             if header.record_type != RecordType::Entry
                 && !window.read_body(at, &header, &mut body)?
             {
@@ -162,7 +164,9 @@ impl<F: Files> Remains<F> {
                 }
                 RecordType::Snapshot => self.note_mark(decode_mark(index, term, &body)),
                 RecordType::Checkpoint => {
-                    self.note_mark(Checkpoint::decode(&body).and_then(|it| it.snapshot));
+                    self.note_mark(
+                        Checkpoint::decode(&body).and_then(|checkpoint| checkpoint.snapshot),
+                    );
                 }
                 _ => {}
             }
@@ -178,10 +182,15 @@ impl<F: Files> Remains<F> {
         }
     }
 
-    /// The readable entries, in the order of their terms and indexes.
+    /// Returns the runs of readable entries, in the order of their terms and indexes.
     #[must_use]
     pub fn runs(&self) -> Vec<Run> {
-        let mut runs: Vec<Run> = self.layers.iter().flatten().map(|it| it.run).collect();
+        let mut runs: Vec<Run> = self
+            .layers
+            .iter()
+            .flatten()
+            .map(|chunk| chunk.run)
+            .collect();
         runs.sort_by_key(|run| (run.term, run.first));
         runs.dedup_by(|next, run| {
             let touches = next.term == run.term && next.first <= run.last + 1;
@@ -216,7 +225,7 @@ impl<F: Files> Remains<F> {
             if let Some(header) = self.headers.get(&chunk.segment)
                 && let Ok(segment) = self.segment_dir.open_unchecked(chunk.segment, header)
             {
-                // The records before the error still count.
+                // Ignore a read error, and keep the records read before it.
                 let _ = read_chunk(&segment, chunk, first.index, bytes_max, &mut records);
             }
 
@@ -229,7 +238,7 @@ impl<F: Files> Remains<F> {
         records
     }
 
-    /// The snapshots that have a file here, which may be corrupt.
+    /// Returns the ids of the snapshots that have a file in the directory, even a corrupt one.
     #[must_use]
     pub fn snapshots(&self) -> Vec<SnapshotId> {
         let mut ids = Vec::new();
@@ -237,7 +246,8 @@ impl<F: Files> Remains<F> {
             let known = ids.len();
             ids.extend(self.marks.iter().filter(|id| id.last() == last));
 
-            // A mark has a checksum of its own, and a footer has none.
+            // Use the footer only without a mark: a mark has a checksum of its own, and a footer
+            // has none.
             if ids.len() == known
                 && let Ok(file) = self.segment_dir.files.open_read(&path)
                 && let Some(id) = id_in_footer(&file, last)
@@ -265,15 +275,16 @@ impl<F: Files> Remains<F> {
     /// Opens the finished snapshot files, also those that repairs have kept.
     #[must_use]
     pub fn snapshot_copies(&self) -> Vec<SnapshotCopy<F>> {
-        let copies = self.snapshot_files().filter_map(|(last, path)| {
-            let marks = self.marks.iter().filter(|id| id.last() == last);
-            let file = self.segment_dir.files.open_read(&path).ok()?;
-            SnapshotCopy::new(last, path, marks.copied().collect(), file)
-        });
-        copies.collect()
+        self.snapshot_files()
+            .filter_map(|(last, path)| {
+                let marks = self.marks.iter().filter(|id| id.last() == last);
+                let file = self.segment_dir.files.open_read(&path).ok()?;
+                SnapshotCopy::new(last, path, marks.copied().collect(), file)
+            })
+            .collect()
     }
 
-    /// Some of the metadata that the log has had, each with the last entry at that time.
+    /// Returns some of the log's past metadata values, each with the last entry at that time.
     pub fn metadata(&self) -> impl Iterator<Item = (RecordId, &[u8])> {
         self.metadata
             .values()
@@ -287,8 +298,9 @@ impl<F: Files> Remains<F> {
     }
 
     pub(super) fn segments(&self) -> impl Iterator<Item = Segment<ReadOnly<F>>> {
-        let headers = self.headers.iter();
-        headers.filter_map(|(&number, header)| self.segment_dir.open_unchecked(number, header).ok())
+        self.headers
+            .iter()
+            .filter_map(|(&number, header)| self.segment_dir.open_unchecked(number, header).ok())
     }
 
     /// The finished snapshot files, each with its last entry.
@@ -304,7 +316,7 @@ impl<F: Files> Remains<F> {
     }
 }
 
-/// What the records since the last gap say about the end of the log.
+/// Tracks the last entry and the pending metadata, according to the records since the last gap.
 #[derive(Default)]
 struct Tail {
     /// The checksum of the last record.
@@ -315,8 +327,8 @@ struct Tail {
 }
 
 impl Tail {
-    /// Takes the next record. At the end of a batch with metadata, returns the last entry and that
-    /// metadata.
+    /// Processes the next record. At the end of a batch with metadata, returns the last entry and
+    /// that metadata.
     fn add(&mut self, header: &RecordHeader, body: &[u8]) -> Option<(RecordId, Vec<u8>)> {
         if header.chain != self.chain {
             *self = Self::default();
@@ -332,7 +344,7 @@ impl Tail {
                 self.last = Some(checkpoint.last);
                 self.metadata = checkpoint.metadata;
             }
-            // Both may remove the last entry.
+            // A truncation or a snapshot mark may remove the last entry.
             RecordType::Truncate | RecordType::Snapshot => self.last = None,
             RecordType::Boot | RecordType::Compact => {}
         }
@@ -345,7 +357,7 @@ impl Tail {
     }
 }
 
-/// Adds an entry to the last chunk if it continues that, and else as a new one.
+/// Adds an entry to the last chunk if it continues that chunk, and otherwise starts a new chunk.
 fn add(chunks: &mut Vec<Chunk>, entry: Chunk) {
     match chunks.last_mut() {
         Some(chunk)
@@ -369,7 +381,7 @@ fn into_layers(mut chunks: Vec<Chunk>) -> Vec<Vec<Chunk>> {
         let ends_before = |before: &Chunk| before.last() < chunk.first();
         match layers
             .iter_mut()
-            .find(|it| it.last().is_some_and(ends_before))
+            .find(|layer| layer.last().is_some_and(ends_before))
         {
             Some(layer) => layer.push(chunk),
             None => layers.push(vec![chunk]),
@@ -394,7 +406,7 @@ fn read_chunk<F: Files>(
 
         let mut payload = Vec::new();
         // A chunk also contains other records, and entries before the wanted one. If a payload is
-        // damaged, `next` does not advance, so the result has no gap.
+        // corrupt, `next` does not advance, so the result has no gap.
         if header.record_type == RecordType::Entry
             && header.index == next
             && header.term == chunk.run.term
@@ -437,7 +449,7 @@ impl SnapshotCopies {
 
         let checksums = self.read_all(offset.saturating_sub(4), 4);
         let fits = |copy: &Vec<u8>| {
-            let mut checksums = checksums.iter().filter_map(|it| split_block(it));
+            let mut checksums = checksums.iter().filter_map(|bytes| split_block(bytes));
             split_block(copy).is_some_and(|(payload, crc)| {
                 checksums.any(|(_, before)| crc32c::crc32c_append(before, payload) == crc)
             })
@@ -446,13 +458,15 @@ impl SnapshotCopies {
         Some(copies.swap_remove(best))
     }
 
-    /// These bytes of each copy that has them.
+    /// Reads `length` bytes at `offset` from each copy that has them.
     fn read_all(&self, offset: u64, length: usize) -> Vec<Vec<u8>> {
-        let copies = self.0.iter().filter_map(|file| {
-            let mut bytes = vec![0; length];
-            (read_full(&**file, &mut bytes, offset).ok()? == length).then_some(bytes)
-        });
-        copies.collect()
+        self.0
+            .iter()
+            .filter_map(|file| {
+                let mut bytes = vec![0; length];
+                (read_full(&**file, &mut bytes, offset).ok()? == length).then_some(bytes)
+            })
+            .collect()
     }
 }
 

@@ -1,4 +1,4 @@
-//! Copies the readable part of a damaged log into new segments, and removes the damaged files when
+//! Copies the readable part of a corrupt log into new segments, and removes the corrupt files when
 //! the caller no longer needs them.
 
 use std::io;
@@ -18,18 +18,19 @@ use crate::segment::{SegmentDir, segment_number};
 use crate::snapshot;
 use crate::superblock::{SUPERBLOCK, Superblock, SuperblockFacts};
 
-/// Starts the name of the new superblock until the repair is complete. The number of the first new
-/// segment follows.
+/// The prefix of the new superblock's name until the repair is complete. The number of the first
+/// new segment follows.
 const DRAFT_PREFIX: &str = "superblock.repair-";
-/// Ends the name of a snapshot file that the new log does not use.
+/// The suffix that a repair appends to the name of a snapshot file that the new log does not use.
 const DAMAGED_SUFFIX: &str = ".damaged";
-/// The most bytes of payload that are copied with one commit.
+/// The maximum number of payload bytes that a repair copies in one commit.
 const COPY_BYTES_MAX: u64 = 4 << 20;
 
 /// The first segment of a repair that did not finish, according to the names in the directory.
 pub(crate) fn interrupted_repair(names: &[String]) -> Option<u64> {
-    let mut drafts = names.iter();
-    drafts.find_map(|name| name.strip_prefix(DRAFT_PREFIX)?.parse().ok())
+    names
+        .iter()
+        .find_map(|name| name.strip_prefix(DRAFT_PREFIX)?.parse().ok())
 }
 
 /// The name that a snapshot file had before a repair set it aside. `None` for other files.
@@ -42,8 +43,8 @@ pub(super) fn name_before_repair(name: &str) -> Option<&str> {
     snapshot::is_name(name).then_some(name)
 }
 
-/// A name for a snapshot file that is set aside. It is none of `names`, because the file that an
-/// earlier repair has kept may have blocks that this one has lost.
+/// Chooses the new name for a snapshot file that is set aside. It differs from all `names`, because
+/// the file that an earlier repair has kept may have blocks that this one has lost.
 fn name_after_repair(name: &str, names: &[String]) -> String {
     let mut new = format!("{name}{DAMAGED_SUFFIX}");
     let mut copy = 1;
@@ -59,7 +60,7 @@ impl<F: Files> Salvage<F> {
     /// [fallback](Batch::fallback). Then it can be opened. The identity in `options` is ignored.
     ///
     /// The repaired log looks like one that never had more records. So **the metadata must record
-    /// what was lost**. The corrupt files stay until [`Batch::remove_damaged_files`].
+    /// what was lost**. The corrupt files stay until [`Batch::remove_corrupt_files`].
     ///
     /// # Errors
     /// [`OpenError::Io`], also if the disk is full, [`OpenError::Locked`] or
@@ -78,7 +79,7 @@ impl<F: Files> Salvage<F> {
         };
         options.validate()?;
 
-        // Until now, the lock was that of a reader, which need not be allowed to write.
+        // Replace the reader's lock, which needs no write permission, with a writer's lock.
         drop(self.lock);
         self.lock = Arc::new(lock(&self.files, &self.dir)?);
 
@@ -96,13 +97,14 @@ impl<F: Files> Salvage<F> {
             .create_log(segment_dir.clone(), options, &draft)
             .and_then(|log| self.copy_to(log, metadata, fallback));
         if let Err(failure) = copied {
-            // They may have filled the disk. If this fails too, the next repair removes them.
+            // The new segments may have filled the disk. If removing them fails too, the next
+            // repair removes them.
             let _ = self.remove_new_segments(&segment_dir);
             return Err(failure);
         }
 
         self.set_other_snapshots_aside()?;
-        // This one step replaces the old log with the new one.
+        // This rename atomically replaces the old log with the new one.
         files
             .rename(&draft, &dir.join(SUPERBLOCK))
             .map_err(|source| Failure::new("replace the superblock", &draft, source))?;
@@ -110,8 +112,9 @@ impl<F: Files> Salvage<F> {
     }
 
     fn names(&self) -> Result<Vec<String>, Failure> {
-        let names = self.files.list(&self.dir);
-        names.map_err(|source| Failure::new("list the directory", &self.dir, source))
+        self.files
+            .list(&self.dir)
+            .map_err(|source| Failure::new("list the directory", &self.dir, source))
     }
 
     fn remove_new_segments(&self, segment_dir: &SegmentDir<F>) -> Result<(), Failure> {
@@ -119,7 +122,7 @@ impl<F: Files> Salvage<F> {
         segment_dir.remove(numbers.filter(|&number| number >= self.segment_first))
     }
 
-    /// Creates an empty log beside the damaged one.
+    /// Creates an empty log beside the corrupt one.
     fn create_log(
         &self,
         segment_dir: SegmentDir<F>,
@@ -135,7 +138,8 @@ impl<F: Files> Salvage<F> {
         };
 
         let mut superblock = Superblock::create_as(&self.files, draft, facts)?;
-        // Without this name, the new segments would look like the end of the old log.
+        // Without the draft's name on the disk, the new segments would look like the end of the old
+        // log.
         sync_dir(&self.files, &self.dir)?;
 
         let sizes = SegmentSizes::new(&options);
@@ -154,7 +158,8 @@ impl<F: Files> Salvage<F> {
             OpenError::Io(Failure::new("repair the log", &self.dir, source))
         };
         let not_written = |error| match error {
-            // For example, the limit on records is lower than it was.
+            // A batch can be invalid if, for example, the size limit for records is lower than it
+            // was.
             WriteError::Invalid(invalid) => failed(&invalid),
             error => error.into_open_error(),
         };
@@ -169,8 +174,10 @@ impl<F: Files> Salvage<F> {
 
         let bytes_max = COPY_BYTES_MAX.min(log.options.segment_bytes / 8) as usize;
         while log.last_index() < self.reader.last_index() {
-            let records = self.reader.read(log.last_index() + 1, bytes_max);
-            let records = records.map_err(|error| failed(&error))?;
+            let records = self
+                .reader
+                .read(log.last_index() + 1, bytes_max)
+                .map_err(|error| failed(&error))?;
             let mut batch = Batch::with_capacity(records.len());
             for record in &records {
                 batch.append(record.as_record());
@@ -181,7 +188,8 @@ impl<F: Files> Salvage<F> {
         log.close().map_err(not_written)
     }
 
-    /// Renames the snapshots that the new log does not use. Opening it would remove them.
+    /// Renames the snapshots that the new log does not use. Opening the log would otherwise remove
+    /// them.
     fn set_other_snapshots_aside(&self) -> Result<(), Failure> {
         let kept = self.reader.snapshot().map(|id| snapshot::name_of(&id));
         let names = self.names()?;
@@ -190,15 +198,17 @@ impl<F: Files> Salvage<F> {
             if Some(&name) != kept.as_ref() && !snapshot::is_temporary(&name) {
                 let from = self.dir.join(&name);
                 let to = self.dir.join(name_after_repair(&name, &names));
-                let renamed = self.files.rename(&from, &to);
-                renamed.map_err(|source| Failure::new("rename the snapshot", &from, source))?;
+                self.files
+                    .rename(&from, &to)
+                    .map_err(|source| Failure::new("rename the snapshot", &from, source))?;
             }
         }
         sync_dir(&self.files, &self.dir)
     }
 }
 
-/// Removes the files that repairs have kept: segments below a number, and snapshots.
+/// Removes the corrupt files that repairs have kept: the segments with a number lower than `below`,
+/// and the snapshots that were set aside.
 pub(crate) fn remove_damaged_files<F: Files>(files: &F, dir: &Path, below: u64) -> io::Result<()> {
     for name in files.list(dir)? {
         let is_snapshot = name_before_repair(&name).is_some();

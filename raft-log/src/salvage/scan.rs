@@ -1,4 +1,4 @@
-//! Reads all valid records of a damaged log, across the gaps between them.
+//! Reads all valid records of a corrupt log, across the gaps between them.
 //!
 //! Anything may have been in a gap: entries, a truncation, metadata. So after a gap, the scan knows
 //! the end of the log and its metadata only when a record states them again.
@@ -22,25 +22,27 @@ use crate::snapshot::SnapshotId;
 use crate::snapshot::format::decode_mark;
 use crate::superblock::{Superblock, SuperblockFacts, read_full};
 
-/// How many bytes before the watermark show whether damage has filled that place with zeros. This
-/// is the alignment of records: it covers their padding, and no sector begins within it.
+/// The number of bytes before the watermark that are read to see whether corruption has zeroed
+/// them. This is the alignment of records: it covers their padding, and no sector begins within it.
 const EDGE_BYTES: u32 = 8;
 
+/// The state of a salvage while it reads the valid records of a corrupt log in order.
 pub(super) struct Scan<F: Files> {
     /// The snapshot that the new log starts with.
     snapshot: Option<SnapshotId>,
     /// The content of the superblock, if a copy is left.
     facts: Option<SuperblockFacts>,
-    /// Whether that is the only copy. It may be one write behind.
+    /// Whether only one copy of the superblock is valid. That copy may be one write behind.
     one_copy: bool,
-    /// Entries that were in the log at the same time. The term before the first may be unknown.
+    /// The current run of entries, which were all in the log at the same time. The term before the
+    /// first may be unknown.
     entries: Index,
     /// The newest earlier value of `entries` that continues the snapshot.
     earlier_entries: Option<Index>,
     metadata: Option<Vec<u8>>,
-    /// Whether there was no gap since `entries` ended where the log did.
+    /// Whether `entries` is known to end where the log did, because no gap has followed.
     knows_last: bool,
-    /// Whether there was no gap since `metadata` was known to be the newest.
+    /// Whether `metadata` is known to be the newest, because no gap has followed.
     knows_metadata: bool,
     /// The checksum of the last record.
     chain: u32,
@@ -92,7 +94,8 @@ impl<F: Files> Scan<F> {
 
             let failed = |source| Failure::of_read("read the segment", &segment.path, source);
             self.boot = self.boot.max(segment.header.epoch);
-            // A crash may have interrupted its activation. Then its checkpoint is outdated.
+            // A crash may have interrupted the segment's activation. Then its checkpoint is
+            // outdated.
             if number > last && !has_batches(&segment).map_err(failed)? {
                 continue;
             }
@@ -117,8 +120,8 @@ impl<F: Files> Scan<F> {
         offset: u32,
         header: &RecordHeader,
     ) -> Result<(), OpenError> {
-        // Watermarks never fall, so this is left over from an incomplete write. Only the first
-        // checkpoint after an earlier repair has none.
+        // Watermarks never fall, so this record is left over from an incomplete write. Only the
+        // first checkpoint after an earlier repair has none.
         if header.watermark < self.durable && header.record_type != RecordType::Checkpoint {
             return Ok(());
         }
@@ -148,7 +151,7 @@ impl<F: Files> Scan<F> {
         };
         let marked = self.apply(header, body, at(offset));
 
-        // Nothing else shows that the file comes from another log.
+        // Only a different mark shows that the snapshot file comes from another log.
         if let (Some(marked), Some(file)) = (marked, self.snapshot)
             && marked.index == file.index
             && marked != file
@@ -225,7 +228,7 @@ impl<F: Files> Scan<F> {
         None
     }
 
-    /// Lets `entries` end with `last`. If they do not contain it, they start again after it.
+    /// Truncates `entries` after `last`. If they do not contain `last`, starts a new run after it.
     fn continue_after(&mut self, last: RecordId) {
         self.knows_last = true;
         if self.entries.term(last.index) == Some(last.term) {
@@ -244,7 +247,7 @@ impl<F: Files> Scan<F> {
         }
     }
 
-    /// Appends an entry, or truncates.
+    /// Applies an entry or a truncation to `entries`.
     fn change(&mut self, content: &Content<'_>, at: Position) {
         let mut staged = Staged::new(&self.entries, true);
         match staged.record(&self.entries, content, at.offset) {
@@ -254,7 +257,8 @@ impl<F: Files> Scan<F> {
         }
     }
 
-    /// The entry before the new log.
+    /// The last entry of the snapshot, after which the repaired log starts. Zeros without a
+    /// snapshot.
     fn base(&self) -> RecordId {
         self.snapshot.map_or_else(RecordId::default, |id| id.last())
     }
@@ -280,7 +284,7 @@ impl<F: Files> Scan<F> {
         (!fallback.is_empty()).then(|| fallback.clone())
     }
 
-    /// How the log ended before the damage.
+    /// Determines how the log ended before the corruption.
     pub(super) fn end(
         &self,
         segment_dir: &SegmentDir<F>,
@@ -292,7 +296,7 @@ impl<F: Files> Scan<F> {
         }
     }
 
-    /// The end that the superblock names, if nothing was written after its watermark.
+    /// The end of the log according to the superblock, if nothing was written after its watermark.
     fn end_in_superblock(&self) -> Result<End, OpenError> {
         let Some(facts) = self.current_facts() else {
             return Ok(End::Unknown);
@@ -306,7 +310,7 @@ impl<F: Files> Scan<F> {
             return Ok(End::Unknown);
         }
 
-        // A lost copy may be the one that the next opening wrote.
+        // The lost copy of the superblock may have been written when the log was reopened.
         let is_closed = facts.is_closed && !self.one_copy;
         if is_closed || self.is_blank_after(watermark)? {
             Ok(self.end_without_metadata(facts.last_at_watermark))
@@ -323,7 +327,8 @@ impl<F: Files> Scan<F> {
             return Ok(false);
         };
 
-        // Zeros that begin before the watermark are damage, and may have replaced later batches.
+        // Zeros that begin before the watermark are corruption, and may have replaced later
+        // batches.
         let from = watermark.offset.saturating_sub(EDGE_BYTES);
         let mut edge = [0; EDGE_BYTES as usize];
         read_full(&segment.file, &mut edge, from.into())
@@ -334,7 +339,7 @@ impl<F: Files> Scan<F> {
 
     /// The end of a log whose last entry is known, but not its newest metadata.
     fn end_without_metadata(&self, last: RecordId) -> End {
-        // Only the metadata records what an earlier repair has lost.
+        // Only the metadata records which entries an earlier repair has lost.
         let facts = self.current_facts();
         if self.metadata.is_some() || facts.is_some_and(|facts| facts.damaged_below == 0) {
             End::MetadataLost { last }
@@ -360,7 +365,7 @@ impl<F: Files> Scan<F> {
             .as_ref()
             .is_some_and(|facts| facts.watermark > end || facts.segment_last > end.segment);
 
-        // In a damaged log, an incomplete write at the end may just as well be more damage.
+        // In a corrupt log, an apparent torn write at the end may just as well be more corruption.
         if !is_stated
             || was_further
             || end.segment != segment.header.number
@@ -392,7 +397,8 @@ impl<F: Files> Scan<F> {
         }
     }
 
-    /// The snapshot and the newest entries that continue it, as a log.
+    /// Converts the snapshot and the newest entries that continue it into the state of a recovered
+    /// log.
     pub(super) fn into_recovered(mut self) -> Recovered<F> {
         let base = self.base();
 
@@ -430,7 +436,7 @@ impl<F: Files> Scan<F> {
     }
 }
 
-/// Opens a segment. `None` if its header is damaged and cannot be rebuilt.
+/// Opens a segment. `None` if its header is corrupt and cannot be rebuilt.
 pub(super) fn open<F: Files>(
     segment_dir: &SegmentDir<F>,
     number: u64,
@@ -438,7 +444,8 @@ pub(super) fn open<F: Files>(
     match segment_dir.open_file(number) {
         // A file that is being recycled still has its old number.
         Ok(segment) => Ok((segment.header.number == number).then_some(segment)),
-        // Disks do not cause this, people do. The superblock may be the file that is wrong.
+        // A foreign segment is an operator's mistake, not a disk fault. The superblock may be the
+        // file that is wrong.
         Err(
             error @ OpenError::Corrupt {
                 what: Damage::SegmentForeign,
@@ -450,7 +457,7 @@ pub(super) fn open<F: Files>(
     }
 }
 
-/// The first valid record from `offset` on, with its offset.
+/// Finds the first valid record from `offset` on, and returns it with its offset.
 pub(crate) fn next_record<F: Files>(
     window: &mut Window<'_, F>,
     mut offset: u32,
@@ -460,7 +467,7 @@ pub(crate) fn next_record<F: Files>(
             return Ok(Some((offset, header)));
         }
         offset += match window.header(offset)? {
-            // A payload may contain anything, even the bytes of a record.
+            // Skip the whole payload, because it may contain anything, even the bytes of a record.
             Some(header) => header.span() as u32,
             None => match window.raw_at(offset)?.bytes {
                 0 => return Ok(None),
@@ -479,13 +486,13 @@ fn has_batches<F: Files>(segment: &Segment<F>) -> io::Result<bool> {
 fn ends_at<F: Files>(segment: &Segment<F>, offset: u32) -> Result<bool, Failure> {
     let failed = |source| Failure::of_read("read the segment", &segment.path, source);
 
-    // Otherwise, later batches may have been cut off.
+    // If the file is too short, later batches may have been cut off.
     if !segment.reaches_terminator(offset).map_err(failed)? {
         return Ok(false);
     }
 
     // A write would begin in the zeros after the last one. Other bytes after these zeros are only
-    // damage, so they count as little as the old bytes of a recycled file.
+    // corruption, so they count as little as the old bytes of a recycled file.
     let header = SegmentHeader {
         recycled: true,
         ..segment.header

@@ -1,4 +1,4 @@
-//! Combines damaged copies of a snapshot, block by block.
+//! Combines corrupt copies of a snapshot, block by block.
 
 use std::path::PathBuf;
 
@@ -18,14 +18,14 @@ pub const SNAPSHOT_BLOCK_BYTES: usize = BLOCK_PAYLOAD_BYTES;
 /// A file of a snapshot, which may be corrupt. See
 /// [`Remains::snapshot_copies`](crate::salvage::Remains::snapshot_copies).
 pub struct SnapshotCopy<F: Files> {
-    /// The last record that it covers, according to its name.
+    /// The last record that the snapshot covers, according to the file's name.
     pub last: RecordId,
-    /// The file.
+    /// The path of the file.
     pub path: PathBuf,
-    /// What the log has recorded about this snapshot.
+    /// The ids with which the log has marked this snapshot.
     marks: Vec<SnapshotId>,
     file: ReadOnlyFile<F::Handle>,
-    /// Its header, if that is intact.
+    /// The header of the file, if it is intact.
     header: Option<Header>,
 }
 
@@ -74,15 +74,16 @@ impl<F: Files> SnapshotCopy<F> {
         (RecordId { index, term } == last).then_some(copy)
     }
 
-    /// Reads some bytes, with zeros for those that the file lacks.
+    /// Reads `length` bytes at `offset`, with zeros for those that the file lacks.
     fn read(&self, offset: u64, length: usize) -> Vec<u8> {
         let mut bytes = vec![0; length];
-        // No checksum fits what a failed read leaves.
+        // Ignore a read error: the bytes that it leaves match no checksum.
         let _ = read_full(&self.file, &mut bytes, offset);
         bytes
     }
 
-    /// Its header if that is intact, or else the header of such a snapshot without metadata.
+    /// The file's header if it is intact. Otherwise, the header that this snapshot would have
+    /// without metadata.
     fn likely_header(&self) -> Header {
         self.header.unwrap_or(Header {
             index: self.last.index,
@@ -91,7 +92,7 @@ impl<F: Files> SnapshotCopy<F> {
         })
     }
 
-    /// The checksum before the first block.
+    /// The CRC of the header, which the first block's CRC continues.
     fn header_checksum(&self) -> u32 {
         crc32c::crc32c(&self.likely_header().encode())
     }
@@ -100,8 +101,8 @@ impl<F: Files> SnapshotCopy<F> {
         Layout::of_file(self.file.len().ok()?)
     }
 
-    /// Whether its footer shows that it was written with another length. Nodes with different
-    /// settings write different files for the same record.
+    /// Whether the footer shows that the file was written with another length than `wanted`. Nodes
+    /// with different settings write different files for the same record.
     fn is_other_than(&self, wanted: Layout) -> bool {
         let Some(own) = self.layout().filter(|own| *own != wanted) else {
             return false;
@@ -110,7 +111,8 @@ impl<F: Files> SnapshotCopy<F> {
         footer.is_some_and(|footer| footer.payload_bytes == own.payload_bytes())
     }
 
-    /// The content of its first block, if that is intact. It starts with the metadata.
+    /// Returns the content of the file's first block, if it is intact. The block starts with the
+    /// metadata.
     #[must_use]
     pub fn first_block(&self) -> Option<Vec<u8>> {
         let start = HEADER_BYTES as u64;
@@ -150,7 +152,10 @@ fn combine_as<F: Files>(layout: Layout, copies: &[&SnapshotCopy<F>]) -> Option<C
     let offsets = (HEADER_BYTES as u64..layout.footer()).step_by(BLOCK_BYTES);
     for (number, offset) in offsets.enumerate() {
         let read = |copy: &&SnapshotCopy<F>| copy.read(offset, layout.unit_bytes(offset));
-        let intact = copies.iter().map(read).find(|it| follows(&checksums, it));
+        let intact = copies
+            .iter()
+            .map(read)
+            .find(|block| follows(&checksums, block));
         let blocks = match intact {
             Some(block) => vec![block],
             None => {
@@ -179,8 +184,9 @@ fn combine_as<F: Files>(layout: Layout, copies: &[&SnapshotCopy<F>]) -> Option<C
 /// Whether a block verifies after one of these checksums.
 fn follows(checksums: &[u32], block: &[u8]) -> bool {
     split_block(block).is_some_and(|(payload, stored)| {
-        let mut before = checksums.iter();
-        before.any(|&before| crc32c::crc32c_append(before, payload) == stored)
+        checksums
+            .iter()
+            .any(|&before| crc32c::crc32c_append(before, payload) == stored)
     })
 }
 

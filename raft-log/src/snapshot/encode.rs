@@ -6,8 +6,8 @@ use super::error::SnapshotWriteError;
 use super::format::{BLOCK_PAYLOAD_BYTES, FOOTER_BYTES, Footer, HEADER_BYTES, Header};
 use super::{SnapshotId, is_valid_id};
 
-/// The state of the encoder. Each function passes its output to `push`, at most one block at a
-/// time.
+/// The state of a snapshot file that is being encoded. Each function passes its output to `push`,
+/// at most one block at a time.
 #[derive(Debug)]
 pub(super) struct Encoding {
     header: Header,
@@ -46,7 +46,7 @@ impl Encoding {
         Ok(encoding)
     }
 
-    /// Writes payload.
+    /// Appends bytes to the payload, and ends each block that becomes full.
     pub(super) fn append<E>(
         &mut self,
         mut payload: &[u8],
@@ -70,7 +70,7 @@ impl Encoding {
         Ok(())
     }
 
-    /// Writes the footer.
+    /// Ends the last block, writes the footer, and returns the id of the snapshot.
     pub(super) fn finish<E>(
         mut self,
         mut push: impl FnMut(&[u8]) -> Result<(), E>,
@@ -126,7 +126,7 @@ impl<W: io::Write> SnapshotEncoder<W> {
         Ok(SnapshotEncoder { encoding, out })
     }
 
-    /// Ends the file. Returns its id and the writer.
+    /// Writes the footer. Returns the snapshot's id and the writer.
     ///
     /// # Errors
     /// Any error of the writer.

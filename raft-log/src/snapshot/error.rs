@@ -64,7 +64,7 @@ pub enum SnapshotWriteError {
     /// An earlier write failed. Nothing was written.
     #[error("an earlier write of this snapshot failed and its file was removed; create a new one")]
     Ended,
-    /// The log is closed, so another one may use the directory.
+    /// The log is closed, so another log may be using the directory.
     #[error("the log in {} is closed; open the log again before taking a snapshot", dir.display())]
     Closed {
         /// The log's directory.
@@ -73,7 +73,8 @@ pub enum SnapshotWriteError {
 }
 
 impl SnapshotWriteError {
-    /// `written` is the number of bytes that were written before.
+    /// Converts an I/O error into `Full` or `Failed`. `written` is the number of bytes that were
+    /// written before the error.
     pub(crate) fn new(
         operation: &'static str,
         file: &Path,
@@ -116,7 +117,7 @@ pub enum SnapshotReadError {
     /// The file is corrupt. No corrupt byte was returned.
     #[error("{}: corrupt at byte {offset}: {what}; do not use this snapshot: fetch it from another node", file.display())]
     Corrupt {
-        /// The file.
+        /// The path of the snapshot file.
         file: PathBuf,
         /// The offset of the corrupt part.
         offset: u64,
@@ -126,7 +127,7 @@ pub enum SnapshotReadError {
     /// A newer version of this crate has written the file.
     #[error("{}: snapshot format version {found}, but this program supports versions up to {known}; use a newer version of this program", file.display())]
     UnknownVersion {
-        /// The file.
+        /// The path of the snapshot file.
         file: PathBuf,
         /// The version of the file.
         found: u32,
@@ -181,7 +182,7 @@ impl From<SnapshotReceiveError> for io::Error {
     }
 }
 
-/// What is wrong with a snapshot file.
+/// The kind of corruption found in a snapshot file.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 #[non_exhaustive]
 pub enum SnapshotDamage {

@@ -1,8 +1,8 @@
-//! The bytes of snapshot files, and of their marks in the log.
+//! Encodes and decodes snapshot files, and their marks in the log.
 //!
-//! `snapshot_format.rs` specifies them, and golden tests compare both. This module does no
-//! I/O. The length of a file determines where the blocks are, so a wrong length in the file
-//! cannot mislead a reader.
+//! `snapshot_format.rs` specifies the format, and golden tests check the code against it. This
+//! module does no I/O. The length of a file determines where the blocks are, so a wrong length in
+//! the file cannot mislead a reader.
 //!
 //! Here, *payload* is all that the blocks contain: the caller's metadata, and then its payload.
 
@@ -18,17 +18,19 @@ pub(crate) const BLOCK_BYTES: usize = 4096;
 const CRC_BYTES: usize = 4;
 pub(crate) const BLOCK_PAYLOAD_BYTES: usize = BLOCK_BYTES - CRC_BYTES;
 pub(crate) const FOOTER_BYTES: usize = 20;
-/// The payload of a mark in the log. Index and term are in its header.
+/// The payload size of a snapshot mark in the log. The index and the term are in the record's
+/// header.
 pub(crate) const MARK_BYTES: usize = 12;
 const MAGIC: &[u8; 8] = b"RLOG-SNP";
 const FOOTER_MAGIC: &[u8; 8] = b"RLOG-END";
 
-/// The first 512 bytes.
+/// The header of a snapshot file: its first 512 bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Header {
     pub(crate) index: u64,
     pub(crate) term: u64,
-    /// The blocks start with this much metadata. At most [`SNAPSHOT_METADATA_BYTES_MAX`].
+    /// The size of the metadata at the start of the blocks. At most
+    /// [`SNAPSHOT_METADATA_BYTES_MAX`].
     pub(crate) metadata_bytes: usize,
 }
 
@@ -67,7 +69,7 @@ impl Header {
     }
 }
 
-/// The last 20 bytes.
+/// The footer of a snapshot file: its last 20 bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Footer {
     pub(crate) payload_bytes: u64,
@@ -76,7 +78,8 @@ pub(crate) struct Footer {
 }
 
 impl Footer {
-    /// `crc` is the CRC of header and payload.
+    /// Encodes the footer, and returns it with the checksum of the whole file. `crc` is the CRC of
+    /// header and payload.
     pub(crate) fn encode(payload_bytes: u64, crc: u32) -> (Vec<u8>, u32) {
         let mut bytes = Vec::with_capacity(FOOTER_BYTES);
         bytes.extend_from_slice(FOOTER_MAGIC);
@@ -99,14 +102,14 @@ impl Footer {
     }
 }
 
-/// The places of all parts in a file of this length.
+/// The offsets of the header, blocks and footer in a snapshot file of a given length.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Layout {
     file_bytes: u64,
 }
 
 impl Layout {
-    /// Returns `None` if no snapshot can have this length.
+    /// The layout of a file of `file_bytes`. `None` if no snapshot can have this length.
     pub(crate) fn of_file(file_bytes: u64) -> Option<Layout> {
         let blocks = file_bytes.checked_sub((HEADER_BYTES + FOOTER_BYTES) as u64)?;
         let last = blocks % BLOCK_BYTES as u64;
@@ -137,13 +140,13 @@ impl Layout {
     }
 }
 
-/// Payload and CRC of a block.
+/// Splits a block into its payload and its CRC.
 pub(crate) fn split_block(block: &[u8]) -> Option<(&[u8], u32)> {
     let (payload, crc) = block.split_last_chunk::<CRC_BYTES>()?;
     Some((payload, u32::from_le_bytes(*crc)))
 }
 
-/// The payload of a mark in the log.
+/// Encodes the payload of a snapshot mark: the file's length and checksum.
 pub(crate) fn encode_mark(id: &SnapshotId) -> [u8; MARK_BYTES] {
     let mut mark = [0; MARK_BYTES];
     let (bytes, checksum) = mark.split_at_mut(8);
@@ -152,7 +155,7 @@ pub(crate) fn encode_mark(id: &SnapshotId) -> [u8; MARK_BYTES] {
     mark
 }
 
-/// The marked snapshot. `None` if no snapshot can have these numbers.
+/// Decodes the snapshot id from a mark. `None` if the id is not valid for any snapshot.
 pub(crate) fn decode_mark(index: u64, term: u64, mark: &[u8]) -> Option<SnapshotId> {
     let fields = Fields(mark);
     let id = SnapshotId {
@@ -178,7 +181,8 @@ mod tests {
         bytes.iter().map(|byte| format!("{byte:02x}")).collect()
     }
 
-    /// The bytes of version 1 in `snapshot_format.rs`. `tests/snapshot.rs` has whole files.
+    /// Pins the encoding of format version 1, as `snapshot_format.rs` specifies it.
+    /// `tests/snapshot.rs` has whole files.
     #[test]
     fn golden_header_footer_and_mark() {
         let bytes = HEADER.encode();

@@ -11,14 +11,15 @@ use crate::error::Failure;
 use crate::files::{FileHandle, Files, OsFiles};
 use crate::superblock::read_full;
 
-/// The size of a read. This is also the memory of a reader, apart from the metadata.
+/// The size of each read from a snapshot file. It bounds a reader's memory, apart from the
+/// metadata.
 const READ_BYTES: u64 = 256 * 1024;
 
 /// An open snapshot. It stays readable when a newer one replaces it.
 ///
-/// As [`io::Read`], it returns the verified payload, and reports the end only when the whole file
-/// is verified. [`SnapshotReader::read_at`] returns the bytes of the file instead, to send them to
-/// another node.
+/// As [`io::Read`], the reader returns the verified payload, and reports the end only when the
+/// whole file is verified. [`SnapshotReader::read_at`] returns the bytes of the file instead, to
+/// send them to another node.
 ///
 /// Each [`io::Error`] contains a [`SnapshotReadError`]. [`io::ErrorKind::InvalidData`] means
 /// corruption.
@@ -31,10 +32,10 @@ pub struct SnapshotReader<F: Files = OsFiles> {
     metadata_bytes: usize,
     /// The part of the metadata that is verified.
     metadata: Vec<u8>,
-    /// Bytes of the file. From `next` on, they are not verified yet.
+    /// Buffered bytes of the file. Those from `unverified_start` on are not verified yet.
     buf: Vec<u8>,
     next: usize,
-    /// The place in `buf` of verified payload that is not returned yet.
+    /// The range in `buf` of verified payload that is not returned yet.
     payload: std::ops::Range<usize>,
 }
 
@@ -106,7 +107,7 @@ impl<F: Files> SnapshotReader<F> {
     /// # Errors
     /// See [`SnapshotReadError`].
     pub fn metadata(&mut self) -> Result<&[u8], SnapshotReadError> {
-        // This skips no payload, because that follows the metadata.
+        // Advancing skips no payload, because the payload follows the metadata.
         while self.metadata.len() < self.metadata_bytes && self.advance()? {}
         Ok(&self.metadata)
     }
@@ -193,7 +194,7 @@ impl<F: Files> SnapshotReader<F> {
         let filled = match read_full(&self.file, &mut self.buf, offset) {
             Ok(filled) => filled,
             Err(source) => {
-                // After a failed read the content is unknown, so drop it.
+                // After a failed read the buffer's content is unknown, so discard it.
                 self.buf.clear();
                 return Err(Failure::of_read("read the snapshot", &self.path, source).into());
             }
@@ -218,8 +219,8 @@ impl<F: Files> io::Read for SnapshotReader<F> {
             return Ok(0);
         }
 
-        // More than one step if the next part is the header, metadata or the footer. They have no
-        // payload, and 0 would mean the end.
+        // Loop, because the header, the metadata and the footer have no payload, and returning 0
+        // would mean the end of the file.
         while self.payload.is_empty() {
             if !self.advance()? {
                 return Ok(0);

@@ -1,4 +1,4 @@
-//! Decides what happens to the snapshot files when a log is opened.
+//! Decides which snapshot files to keep, adopt or remove when a log is opened.
 
 use std::path::Path;
 
@@ -10,7 +10,7 @@ use crate::error::{Failure, OpenError};
 use crate::files::Files;
 use crate::recovery::Recovered;
 
-/// What to do with the snapshot files.
+/// The snapshot files to adopt and to remove when a log is opened.
 #[derive(Debug, Default)]
 pub(crate) struct Plan {
     /// A finished snapshot to mark now. A crash has prevented its mark, the log contains its last
@@ -24,8 +24,8 @@ pub(crate) struct Plan {
     pub(crate) stale: Vec<String>,
 }
 
-/// Examines all snapshot files without changing them. The marked one must exist, with valid length,
-/// header and footer. `log` is `None` if there is no log yet.
+/// Decides which snapshot files to adopt and to remove, without changing any. The marked one must
+/// exist, with valid length, header and footer. `log` is `None` if there is no log yet.
 pub(crate) fn examine<F: Files>(
     files: &F,
     dir: &Path,
@@ -33,14 +33,14 @@ pub(crate) fn examine<F: Files>(
     log: Option<&Recovered<F>>,
 ) -> Result<Plan, OpenError> {
     let mut found: Vec<_> = names.iter().filter_map(|name| parse_name(name)).collect();
-    // Newest first, because it makes all others obsolete.
+    // Sort the newest snapshot first, because it makes all others obsolete.
     found.sort_unstable_by_key(|&id| std::cmp::Reverse(id));
 
     let index = log.map(|log| &log.index);
     let marked = index.and_then(|index| index.snapshot);
     if let Some((log, id)) = log.zip(marked) {
-        // The lost batch has marked a newer snapshot, and the log itself has removed this file.
-        // So the error must not ask the operator to put it back.
+        // If a lost batch has marked a newer snapshot, the log itself has removed the older file.
+        // The error must then not ask the operator to put it back.
         let is_replaced = !found.contains(&(id.index, id.term))
             && found.first().is_some_and(|&(newest, _)| newest > id.index);
         // A batch that is wholly erased leaves no trace. Then only a valid snapshot is evidence.
@@ -71,8 +71,8 @@ pub(crate) fn examine<F: Files>(
         }
 
         let newer = marked.is_none_or(|id| at > id.index) && plan.adopt.is_none();
-        // Without this record, the snapshot would have to replace the log. Only the caller may
-        // decide that.
+        // If the log lacks the snapshot's last record, the snapshot would have to replace the log.
+        // Only the caller may decide that.
         let holds = index.is_some_and(|index| index.term(at) == Some(term));
         if newer && holds {
             plan.adopt = adoptable(files, &dir.join(snapshot_name(at, term)), (at, term))?;
@@ -138,7 +138,8 @@ fn adoptable<F: Files>(
 ) -> Result<Option<SnapshotId>, Failure> {
     match verify_file(files, path) {
         Ok(id) => Ok(((id.index, id.term) == named).then_some(id)),
-        // Unlike damage, this does not mean that the snapshot is useless, so do not remove it.
+        // Unlike corruption, an I/O error does not mean that the snapshot is useless, so do not
+        // remove it.
         Err(SnapshotReadError::Io(failure)) => Err(failure),
         Err(error) => {
             tracing::warn!(%error, "discarded a snapshot that was never marked");
@@ -147,7 +148,7 @@ fn adoptable<F: Files>(
     }
 }
 
-/// Removes files. Missing ones are not an error.
+/// Removes snapshot files. Missing ones are not an error.
 pub(crate) fn remove<F: Files>(files: &F, dir: &Path, names: &[String]) -> Result<(), Failure> {
     for name in names {
         let path = dir.join(name);

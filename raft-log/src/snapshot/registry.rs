@@ -1,7 +1,7 @@
 //! Tracks the finished snapshot files, and which of them the log has marked.
 //!
-//! The log and all writers of snapshots share it, so that none replaces a file that another one
-//! needs.
+//! The log and all writers of snapshots share the registry, so that none replaces a file that
+//! another one needs.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -9,7 +9,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use super::error::SnapshotWriteError;
 use super::{FinishedSnapshot, SnapshotId, snapshot_name, temporary_name};
 
-/// The snapshot files of one opening of a log.
+/// The finished snapshot files of an open log.
 #[derive(Debug, Default)]
 pub(crate) struct Registry {
     state: Mutex<State>,
@@ -21,16 +21,17 @@ struct State {
     newest: Option<SnapshotId>,
     /// All finished files, by index and term.
     published: BTreeMap<(u64, u64), PublishedFile>,
-    /// The number of temporary names so far.
+    /// The number of temporary file names that were handed out. It makes each name unique.
     temporaries: u64,
 }
 
 #[derive(Debug)]
 struct PublishedFile {
     id: SnapshotId,
-    /// Whether its mark is durable or being written. No other file may then replace it.
+    /// Whether the snapshot's mark is durable or being written. No other file may then replace it.
     pinned: bool,
-    /// Whether its name is durable. Between the rename and the sync of the directory, it is not.
+    /// Whether the file's name is durable. Between the rename and the sync of the directory, it is
+    /// not.
     is_durable: bool,
 }
 
@@ -63,7 +64,7 @@ impl Registry {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Returns an unused name.
+    /// Returns an unused name for the temporary file of a snapshot.
     pub(super) fn temporary_name(&self, index: u64, term: u64) -> String {
         let mut state = self.state();
         state.temporaries += 1;
@@ -78,7 +79,7 @@ impl Registry {
     ) -> Result<(), SnapshotWriteError> {
         let mut state = self.state();
         let index = id.index;
-        // The log would refuse the mark, so the file would only take space.
+        // The log would reject the mark, so the file would only take space.
         if let Some(newest) = state.newest
             && (index < newest.index || (index == newest.index && id != newest))
         {
@@ -99,7 +100,7 @@ impl Registry {
         let replaced = state.published.get(&key(&id));
         let is_durable = replaced.is_some_and(|old| old.id == id && old.is_durable);
 
-        // Under the lock, so that the registry always agrees with the directory.
+        // Rename under the lock, so that the registry always agrees with the directory.
         rename()?;
         state.published.insert(
             key(&id),
@@ -122,7 +123,7 @@ impl Registry {
         FinishedSnapshot::new(id, self)
     }
 
-    /// The durable file with this index and term.
+    /// Returns the durable snapshot with this index and term.
     pub(super) fn find(self: &Arc<Self>, index: u64, term: u64) -> Option<FinishedSnapshot> {
         let state = self.state();
         let published = state.published.get(&(index, term))?;
@@ -142,8 +143,8 @@ impl Registry {
         FinishedSnapshot::new(id, self)
     }
 
-    /// Prevents that another file replaces this one, because its mark is being written. Returns
-    /// `false` if that has already happened.
+    /// Pins a snapshot file while its mark is being written, so that no other file replaces it.
+    /// Returns `false` if it was already replaced or removed.
     pub(crate) fn pin(&self, id: &SnapshotId) -> bool {
         match self.state().published.get_mut(&key(id)) {
             Some(published) if published.id == *id => {
@@ -177,7 +178,7 @@ impl Registry {
         }
 
         state.published.remove(&key(&id));
-        // Under the lock, as in [`Registry::publish`].
+        // Remove the file under the lock, so that the registry always agrees with the directory.
         remove()
     }
 

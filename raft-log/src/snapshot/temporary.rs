@@ -8,13 +8,13 @@ use super::format::BLOCK_BYTES;
 use super::{FinishedSnapshot, SnapshotId, SnapshotReader, Snapshots};
 use crate::files::{FileHandle, Files};
 
-/// The size of a write. This is also the memory that writing takes.
+/// The size of each write to a snapshot file, and so of the write buffer.
 const WRITE_BYTES: usize = 256 * 1024;
-/// The bytes between two syncs. Few enough that a commit of the log, which syncs at the same time,
-/// does not wait long.
+/// The number of bytes between two syncs of a snapshot file. It is small enough that a commit of
+/// the log, which syncs at the same time, does not wait long.
 const SYNC_BYTES: usize = 8 * 1024 * 1024;
 
-/// Removes the file when it is dropped, unless it was published.
+/// A snapshot file under its temporary name. Dropping it removes the file, unless it was published.
 pub(super) struct TemporaryFile<F: Files> {
     snapshots: Snapshots<F>,
     file: F::Handle,
@@ -65,9 +65,9 @@ impl<F: Files> TemporaryFile<F> {
         &self.path
     }
 
-    /// Appends at most one block. A larger part would need more memory.
+    /// Appends at most one block to the write buffer, and writes the buffer out when it is full.
     pub(super) fn push(&mut self, bytes: &[u8]) -> Result<(), SnapshotWriteError> {
-        debug_assert!(bytes.len() <= BLOCK_BYTES, "bounded memory");
+        debug_assert!(bytes.len() <= BLOCK_BYTES, "a push is at most one block");
         self.buf.extend_from_slice(bytes);
         if self.buf.len() < WRITE_BYTES {
             return Ok(());
@@ -109,10 +109,10 @@ impl<F: Files> TemporaryFile<F> {
         self.write_out()?;
         assert_eq!(
             self.written, id.bytes,
-            "the file is as long as was reckoned"
+            "the snapshot file has the length in its id"
         );
 
-        // The file must be durable before it has its name.
+        // The file must be durable before it gets its final name.
         self.file
             .sync_all()
             .map_err(|source| self.failed("sync the snapshot", source))?;

@@ -14,7 +14,7 @@ use crate::files::{FileHandle, Files};
 use crate::format::BadBlock;
 use crate::superblock::read_full;
 
-/// How much of a file is verified.
+/// Verifies a snapshot file incrementally, in order: header, blocks, footer.
 #[derive(Clone, Debug)]
 pub(crate) struct Verifier {
     path: PathBuf,
@@ -26,7 +26,7 @@ pub(crate) struct Verifier {
 }
 
 impl Verifier {
-    /// Begins with a file of this length. It must be the length in `id`.
+    /// Creates a verifier for a file of `file_bytes`, which must be the length in `id`.
     pub(crate) fn new(
         path: &Path,
         file_bytes: u64,
@@ -42,7 +42,7 @@ impl Verifier {
         })
     }
 
-    /// The end of the verified part.
+    /// The number of bytes of the file that are verified.
     pub(crate) fn offset(&self) -> u64 {
         self.offset
     }
@@ -57,8 +57,8 @@ impl Verifier {
         self.layout.unit_bytes(self.offset)
     }
 
-    /// Verifies the next part, which must be complete. Returns the length of the payload at its
-    /// start. An error changes nothing.
+    /// Verifies the next header, block or footer, which must be complete. Returns the length of the
+    /// payload at its start. An error changes nothing.
     pub(crate) fn take(&mut self, unit: &[u8]) -> Result<usize, SnapshotReadError> {
         let payload = if self.offset == 0 {
             self.check_header(unit)?;
@@ -75,7 +75,7 @@ impl Verifier {
         Ok(payload)
     }
 
-    /// Returns the length of the block's payload.
+    /// Verifies the next block, and returns the length of its payload.
     fn take_block(&mut self, unit: &[u8]) -> Result<usize, SnapshotReadError> {
         let Some((payload, crc)) = split_block(unit) else {
             return Err(self.corrupt(SnapshotDamage::Block));
@@ -131,8 +131,7 @@ fn check_length(path: &Path, file_bytes: u64, id: SnapshotId) -> Result<(), Snap
 }
 
 fn layout(path: &Path, file_bytes: u64) -> Result<Layout, SnapshotReadError> {
-    let found = file_bytes;
-    let impossible = SnapshotDamage::LengthImpossible { found };
+    let impossible = SnapshotDamage::LengthImpossible { found: file_bytes };
     Layout::of_file(file_bytes)
         .ok_or_else(|| SnapshotReadError::corrupt(path, file_bytes, impossible))
 }
@@ -173,7 +172,7 @@ pub(crate) fn identify<F: Files>(files: &F, path: &Path) -> Result<SnapshotId, S
     Ok(read_outline(&open(files, path)?, path)?.id)
 }
 
-/// What the header and the footer of a file say.
+/// The id and the metadata size of a snapshot, according to its header and footer.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Outline {
     pub(super) id: SnapshotId,
@@ -225,15 +224,16 @@ pub(super) fn read_outline_within<H: FileHandle>(
 }
 
 /// Opens a snapshot file whose length, header and footer must match `id`. This is fast, and detects
-/// missing, truncated and exchanged files. [`Verifier::take`] detects all other damage.
+/// missing, truncated and exchanged files. [`Verifier::verify_next`] detects all other corruption.
 pub(crate) fn open_checked<F: Files>(
     files: &F,
     path: &Path,
     id: &SnapshotId,
 ) -> Result<(F::Handle, Outline, Verifier), SnapshotReadError> {
     let file = open(files, path)?;
-    let length = file.len();
-    let length = length.map_err(|source| Failure::of_read("read the snapshot", path, source))?;
+    let length = file
+        .len()
+        .map_err(|source| Failure::of_read("read the snapshot", path, source))?;
     check_length(path, length, *id)?;
 
     let outline = read_outline(&file, path)?;

@@ -17,7 +17,7 @@ use crate::options::SNAPSHOT_METADATA_BYTES_MAX;
 /// does an error. Each [`io::Error`] contains a [`SnapshotWriteError`].
 #[must_use = "the snapshot is discarded unless it is finished"]
 pub struct SnapshotWriter<F: Files = OsFiles> {
-    /// `None` after an error.
+    /// The temporary file. `None` after an error, which has removed it.
     file: Option<TemporaryFile<F>>,
     encoding: Encoding,
 }
@@ -89,7 +89,7 @@ impl<F: Files> Snapshots<F> {
             return Err(SnapshotWriteError::Invalid { index, term });
         }
 
-        // Now, this only checks whether a snapshot can have this length. The file follows.
+        // No bytes have arrived yet, so this only checks whether a snapshot can have this length.
         let verifier = Verifier::new(&self.path_of(&id), bytes, id)
             .map_err(|_| SnapshotWriteError::InvalidLength { bytes })?;
         Ok(SnapshotReceiver {
@@ -106,7 +106,7 @@ impl<F: Files> Snapshots<F> {
     /// not keep it until the batch with its mark.
     ///
     /// `None` if there is none: it is not finished yet, it was discarded, or the mark of a newer
-    /// one has removed it. After an opening, there is only the marked one.
+    /// one has removed it. After the log is opened, only the marked snapshot exists.
     #[must_use]
     pub fn find(&self, index: u64, term: u64) -> Option<FinishedSnapshot> {
         self.registry.find(index, term)
@@ -146,7 +146,7 @@ impl<F: Files> SnapshotWriter<F> {
     }
 
     fn append(&mut self, payload: &[u8]) -> Result<(), SnapshotWriteError> {
-        // Not put back if an error interrupts this: then the file goes.
+        // After an error, the file is not put back but dropped, which removes it.
         let mut file = self.file.take().ok_or(SnapshotWriteError::Ended)?;
         self.encoding.append(payload, |bytes| file.push(bytes))?;
         self.file = Some(file);
@@ -162,7 +162,7 @@ impl<F: Files> io::Write for SnapshotWriter<F> {
 
     /// Writes the buffered bytes to the file, so that they have their space on the disk.
     fn flush(&mut self) -> io::Result<()> {
-        // Not put back after an error, as in `append`.
+        // After an error, the file is not put back but dropped, which removes it.
         let mut file = self.file.take().ok_or(SnapshotWriteError::Ended)?;
         file.write_out()?;
         self.file = Some(file);
@@ -176,10 +176,10 @@ impl<F: Files> io::Write for SnapshotWriter<F> {
 /// snapshot with the same id. Dropping the receiver removes the file.
 #[must_use = "the snapshot is discarded unless it is finished"]
 pub struct SnapshotReceiver<F: Files = OsFiles> {
-    /// `None` after an error.
+    /// The temporary file. `None` after an error, which has removed it.
     file: Option<TemporaryFile<F>>,
     verifier: Verifier,
-    /// The start of the next header, block or footer.
+    /// The bytes of the next header, block or footer that have arrived so far.
     unit: Vec<u8>,
     id: SnapshotId,
 }
@@ -206,9 +206,9 @@ impl<F: Files> SnapshotReceiver<F> {
         self.verifier.offset() + self.unit.len() as u64
     }
 
-    /// How many of these bytes continue the file with whole, valid blocks. Write only those if the
-    /// source may be corrupt, and get the next block from another source. Returns 0 if an earlier
-    /// write has ended within a block.
+    /// Returns how many of `bytes` continue the file with whole, valid blocks. Write only those if
+    /// the source may be corrupt, and get the next block from another source. Returns 0 if an
+    /// earlier write has ended within a block.
     #[must_use]
     pub fn valid_bytes(&self, bytes: &[u8]) -> usize {
         let mut verifier = self.verifier.clone();
@@ -229,7 +229,7 @@ impl<F: Files> SnapshotReceiver<F> {
     /// [`SnapshotReceiveError`] as soon as a block is corrupt. The file is removed, and each later
     /// call returns [`SnapshotWriteError::Ended`].
     pub fn write(&mut self, mut bytes: &[u8]) -> Result<(), SnapshotReceiveError> {
-        // Not put back after an error, which removes the file.
+        // After an error, the file is not put back but dropped, which removes it.
         let mut file = self.file.take().ok_or(SnapshotWriteError::Ended)?;
 
         while !bytes.is_empty() {
@@ -246,9 +246,11 @@ impl<F: Files> SnapshotReceiver<F> {
             bytes = rest;
 
             if self.unit.len() == unit_bytes {
-                // Verified before it is written, so that the transfer can continue after any part.
-                let taken = self.verifier.take(&self.unit);
-                taken.map_err(SnapshotReceiveError::Damaged)?;
+                // Verify each part before it is written, so that the transfer can continue after
+                // any part.
+                self.verifier
+                    .take(&self.unit)
+                    .map_err(SnapshotReceiveError::Damaged)?;
                 file.push(&self.unit)?;
                 self.unit.clear();
             }
@@ -258,12 +260,12 @@ impl<F: Files> SnapshotReceiver<F> {
         Ok(())
     }
 
-    /// Opens the file when all bytes have arrived, to look at it before it is finished.
+    /// Opens the file when all bytes have arrived, to inspect it before it is finished.
     ///
     /// # Errors
     /// [`SnapshotReceiveError`], also if bytes are missing.
     pub fn open(&mut self) -> Result<SnapshotReader<F>, SnapshotReceiveError> {
-        // Not put back after an error, which removes the file.
+        // After an error, the file is not put back but dropped, which removes it.
         let mut file = self.file.take().ok_or(SnapshotWriteError::Ended)?;
         file.write_out()?;
         let reader = file.open(&self.id).map_err(SnapshotReceiveError::Damaged)?;

@@ -1,4 +1,4 @@
-//! What depends on the operating system: permissions, directories, offsets and error numbers.
+//! Platform-specific code: permissions, directories, offsets and error numbers.
 
 #[cfg(unix)]
 mod unix;

@@ -1,14 +1,14 @@
-//! Linux, macOS and other Unix systems.
+//! File operations and error codes for Linux, macOS and other Unix systems.
 
 use std::fs::{self, DirBuilder, File, OpenOptions};
 use std::io;
 use std::os::unix::fs::{DirBuilderExt, FileExt, MetadataExt, OpenOptionsExt};
 use std::path::Path;
 
-/// The errors of a sector that cannot be read: `EIO`.
+/// The error codes for a sector that cannot be read: `EIO`.
 pub(crate) const BAD_SECTOR: &[i32] = &[5];
 
-/// The errors of a process that cannot open another file: `ENFILE` and `EMFILE`.
+/// The error codes for a process that cannot open another file: `ENFILE` and `EMFILE`.
 pub(crate) const TOO_MANY_FILES: &[i32] = &[23, 24];
 
 /// Options that create a file which only its owner can read.

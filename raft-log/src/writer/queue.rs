@@ -16,9 +16,10 @@ pub(crate) enum Refused {
 struct State {
     batches: VecDeque<OwnedBatch>,
     bytes: usize,
-    /// A requested compaction. It overtakes all batches, because they may need the space.
+    /// The index of a requested compaction. A compaction overtakes all batches, because they may
+    /// need the space that it frees.
     compact: Option<u64>,
-    /// Whether the segments are to be retired.
+    /// Whether a call of `Log::retire_segments` is requested.
     retire: bool,
     /// Whether the last taken batch waits for space on the disk.
     disk_full: bool,
@@ -30,7 +31,7 @@ struct State {
 }
 
 pub(crate) struct Queue {
-    /// Never locked during I/O.
+    /// The queued batches and requests. The lock is never held during I/O.
     state: Mutex<State>,
     /// Signalled when a batch or a compaction arrives, or the queue is closed.
     filled: Condvar,
@@ -46,7 +47,7 @@ impl std::fmt::Debug for Queue {
     }
 }
 
-/// What the writer's thread has to do next.
+/// The next task of the writer's thread.
 pub(crate) enum Event {
     Batches,
     Compact(u64),
@@ -117,14 +118,14 @@ impl Queue {
     /// Requests a compaction. Returns `false` if the queue is closed.
     pub(crate) fn compact(&self, up_to: u64) -> bool {
         let mut state = self.state();
-        // The highest index includes the others.
+        // A compaction to the highest requested index includes all other requests.
         state.compact = Some(state.compact.map_or(up_to, |earlier| earlier.max(up_to)));
         let closed = state.closed;
         self.wake_writer(state);
         !closed
     }
 
-    /// Requests that the segments are retired.
+    /// Requests a call of `Log::retire_segments`.
     pub(crate) fn retire(&self) {
         let mut state = self.state();
         state.retire = true;
@@ -170,7 +171,7 @@ impl Queue {
         }
 
         let has_waiting_callers = state.waiting_callers > 0;
-        // Unlocked first, so that the woken callers do not wait for the lock.
+        // Unlock first, so that the woken callers do not wait for the lock.
         drop(state);
         if has_waiting_callers {
             self.drained.notify_all();
@@ -178,7 +179,8 @@ impl Queue {
         Event::Batches
     }
 
-    /// Waits for a compaction or the end, not for batches.
+    /// Waits until a compaction is requested, the queue is closed, or `timeout` passes. Ignores
+    /// queued batches.
     pub(crate) fn take_compaction(&self, timeout: Duration) -> Event {
         match self.wait(Some(timeout), |_| false) {
             Ok(mut state) => state.compact.take().map_or(Event::Closed, Event::Compact),
@@ -193,8 +195,8 @@ impl Queue {
         ready: impl Fn(&State) -> bool,
     ) -> Result<MutexGuard<'_, State>, ()> {
         let idle = |state: &mut State| {
-            // Decided under the lock, so a caller that adds work knows whether it must wake the
-            // thread.
+            // Set the flag under the lock, so a caller that adds work knows whether it must wake
+            // the thread.
             state.writer_sleeps = state.compact.is_none() && !state.closed && !ready(state);
             state.writer_sleeps
         };
@@ -206,9 +208,11 @@ impl Queue {
                 .wait_while(state, idle)
                 .unwrap_or_else(PoisonError::into_inner)),
             Some(timeout) => {
-                let waited = self.filled.wait_timeout_while(state, timeout, idle);
-                let (state, waited) = waited.unwrap_or_else(PoisonError::into_inner);
-                // Only true if there is still nothing to do.
+                let (state, waited) = self
+                    .filled
+                    .wait_timeout_while(state, timeout, idle)
+                    .unwrap_or_else(PoisonError::into_inner);
+                // A timeout is reported only if there is still nothing to do.
                 if waited.timed_out() {
                     Err(())
                 } else {

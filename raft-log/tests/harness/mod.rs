@@ -97,7 +97,8 @@ pub(crate) struct Entry {
     pub(crate) payload: Vec<u8>,
 }
 
-/// Short, because messages contain whole models: term, kind, length and first byte of the payload.
+/// Prints only term, kind, length and first byte of the payload, because messages contain whole
+/// models.
 impl std::fmt::Debug for Entry {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let length = self.payload.len();
@@ -279,13 +280,13 @@ impl Active {
     }
 }
 
-/// What was acknowledged, and what was being written at the end.
+/// The expected log after a run: the acknowledged state, and the step in progress at the end.
 #[derive(Clone, Debug, Default, Hash)]
 pub(crate) struct History {
     pub(crate) acknowledged: Model,
     /// The expected state if the unfinished step took effect.
     pub(crate) or: Option<Model>,
-    /// The state before the last acknowledged batch, for tests that damage this batch.
+    /// The state before the last acknowledged batch, for tests that corrupt this batch.
     pub(crate) before_last: Model,
     pub(crate) boot: u64,
     /// Whether the log was closed at the end.
@@ -411,8 +412,10 @@ fn make_snapshot<F: Files>(
 ) -> Result<FinishedSnapshot, String> {
     let snapshot = next.snapshot.clone().ok_or("no snapshot")?;
     history.or = Some(next);
-    let writer = log.snapshots().create(snapshot.index, snapshot.term, &[]);
-    let mut writer = writer.map_err(|error| error.to_string())?;
+    let mut writer = log
+        .snapshots()
+        .create(snapshot.index, snapshot.term, &[])
+        .map_err(|error| error.to_string())?;
     for part in snapshot.payload.chunks(1700) {
         writer.write_all(part).map_err(|error| error.to_string())?;
     }
@@ -496,8 +499,10 @@ fn read_snapshot<F: Files>(log: &Log<F>) -> Result<Option<Snapshot>, String> {
     let Some(id) = log.snapshot() else {
         return Ok(None);
     };
-    let reader = log.snapshots().open(&id);
-    let mut reader = reader.map_err(|error| error.to_string())?;
+    let mut reader = log
+        .snapshots()
+        .open(&id)
+        .map_err(|error| error.to_string())?;
     let mut payload = Vec::new();
     let read = reader.read_to_end(&mut payload);
     read.map_err(|error| error.to_string())?;
@@ -607,7 +612,7 @@ fn random_ops(rng: &mut fastrand::Rng) -> Vec<Op> {
         .collect()
 }
 
-/// Whether `RAFT_EVERY_BIT=1` asks for all damages, also those that are equivalent to others. This
+/// Whether `RAFT_EVERY_BIT=1` asks for all corruptions, including equivalent ones. This
 /// takes ten times as long.
 fn all_damages() -> bool {
     std::env::var_os("RAFT_EVERY_BIT").is_some()
@@ -622,7 +627,7 @@ pub(crate) fn bits(at: usize) -> Range<usize> {
     }
 }
 
-/// The bytes of a file to damage: all of them, but only one in 17 in the middle of unused zeros.
+/// The bytes of a file to corrupt: all of them, but only one in 17 in the middle of unused zeros.
 pub(crate) fn bytes_to_damage(content: &[u8]) -> Vec<usize> {
     let is_unused = |at: usize| {
         let around = at.saturating_sub(64)..(at + 64).min(content.len());

@@ -26,7 +26,7 @@ const RECYCLING: [&str; 4] = [
     "SyncDir directory",
 ];
 
-/// What a sweep has tested.
+/// Counts the cases that a crash sweep has tested.
 #[derive(Debug, Default)]
 pub(crate) struct Tally {
     /// Different disks and histories that were recovered and compared.

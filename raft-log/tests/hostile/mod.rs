@@ -268,7 +268,7 @@ fn seal_segment(content: &mut [u8], mode: u8, number: u64, identity: u32, chain:
     if mode & SEAL_RECORDS == 0 {
         return;
     }
-    // The CRC of a record depends on the segment's identity, number and epoch, and on its place.
+    // The CRC of a record depends on the segment's identity, number and epoch, and on its offset.
     let salt = crc32c::crc32c_append(u32_at(content, 40).unwrap_or(0), &content[16..32]);
     let mut offset = BLOCK_BYTES;
     while let Some(record) = content.get_mut(offset..)

@@ -1,4 +1,4 @@
-//! Reads what a certificate says.
+//! Parses the names, validity period and issuer of an X.509 certificate.
 //!
 //! rustls decides whether a certificate is valid. This module only finds out whose certificate it
 //! is, who signed it and when it expires, because no public function of rustls does.
@@ -9,7 +9,7 @@ use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
 use x509_parser::prelude::{ASN1Time, FromDer, GeneralName, X509Certificate, X509Name};
 
-/// The longest time before its expiry in which a certificate counts as overdue, in seconds.
+/// The maximum time between a certificate's renewal deadline and its expiry, in seconds.
 const OVERDUE_SECONDS_MAX: u64 = 30 * 86_400;
 
 /// The fields of an X.509 certificate. They are parsed, but not verified.
@@ -24,7 +24,7 @@ pub struct CertificateInfo {
     pub names: Vec<String>,
     /// Whether this is a CA certificate, which may sign other certificates.
     pub is_ca: bool,
-    /// The name of the owner, in DER.
+    /// The subject's distinguished name, in DER.
     pub subject: Vec<u8>,
     /// The common name (CN) of the subject. None unless there is exactly one, in ASCII or UTF-8.
     pub common_name: Option<String>,
@@ -34,10 +34,10 @@ impl CertificateInfo {
     /// Reads all certificates in a PEM file. None if there is none, or if one cannot be read.
     #[must_use]
     pub fn from_pem(pem: &[u8]) -> Option<Vec<Self>> {
-        let certificates = CertificateDer::pem_slice_iter(pem);
-        let read = certificates.map(|der| Self::from_der(&der.ok()?));
-        let read: Vec<Self> = read.collect::<Option<_>>()?;
-        (!read.is_empty()).then_some(read)
+        let certificates: Vec<Self> = CertificateDer::pem_slice_iter(pem)
+            .map(|der| Self::from_der(&der.ok()?))
+            .collect::<Option<_>>()?;
+        (!certificates.is_empty()).then_some(certificates)
     }
 
     /// Reads a certificate in DER (RFC 5280, section 4.1). None if it is malformed.
@@ -112,7 +112,8 @@ fn parse(der: &[u8]) -> Option<X509Certificate<'_>> {
     Some(certificate)
 }
 
-/// A subject with several common names has none, because programs disagree on which one counts.
+/// Returns the subject's common name. `None` if it has several, because implementations disagree on
+/// which one counts.
 fn common_name(subject: &X509Name<'_>) -> Option<String> {
     let mut names = subject.iter_common_name();
     match (names.next(), names.next()) {
@@ -127,7 +128,7 @@ fn ip_address(octets: &[u8]) -> Option<IpAddr> {
     v4.or_else(|_| v6()).ok()
 }
 
-/// A time before 1970 counts as the start of 1970.
+/// Converts a certificate's time to Unix time in seconds. A time before 1970 gives 0.
 fn unix_time(time: ASN1Time) -> u64 {
     u64::try_from(time.timestamp()).unwrap_or(0)
 }
@@ -162,7 +163,7 @@ mod tests {
         let issuer = Issuer::new(until("CA", 2050), &key);
         let own = until("node", 2070).signed_by(&own_key, &issuer).unwrap();
 
-        // All four have the same subject. Two are the issuer, before and after its renewal.
+        // All four CAs have the same subject. Two are the issuer, before and after its renewal.
         let authorities = [
             ca(&other_key, 2030),
             ca(&key, 2040),
@@ -171,8 +172,8 @@ mod tests {
         ];
         let chain = with_issuers(&[own.der().clone()], &authorities);
 
-        let expected = [own.der(), &authorities[2]];
-        let expected = expected.map(|der| CertificateInfo::from_der(der).unwrap());
+        let expected =
+            [own.der(), &authorities[2]].map(|der| CertificateInfo::from_der(der).unwrap());
         assert_eq!(chain, expected);
     }
 
@@ -233,7 +234,7 @@ mod tests {
         for length in 0..der.len() {
             assert_eq!(CertificateInfo::from_der(&der[..length]), None, "{length}");
         }
-        // Any result will do, but no panic.
+        // A corrupt byte may give any result, but must not cause a panic.
         for place in 0..der.len() {
             for byte in 0..=255 {
                 let mut damaged = der.clone();

@@ -1,4 +1,4 @@
-//! Loads the files of a directory, and builds the settings of both sides from them.
+//! Loads `ca.crt`, `tls.crt` and `tls.key`, and builds the rustls client and server configurations.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -25,9 +25,9 @@ pub(super) const OURS: &str = "raft-kv/1";
 
 const AUTHORITIES: &str = "ca.crt";
 pub(super) const CERTIFICATE: &str = "tls.crt";
-const KEY: &str = "tls.key";
+const KEY_FILE: &str = "tls.key";
 
-/// Limit on the size of a file.
+/// The maximum size of a certificate or key file.
 const FILE_BYTES_MAX: u64 = 1 << 20;
 
 /// The certificates of this side, and the CAs that it trusts.
@@ -40,17 +40,17 @@ pub(super) struct CertificateSet {
     pub(super) in_use: Vec<CertificateInfo>,
 }
 
-/// The certificate of this side.
+/// The certificate of this side, and the rustls server configuration that presents it.
 pub(super) struct Own {
     pub(super) certificate: CertificateDer<'static>,
-    /// The certificate, and those between it and the CA.
+    /// The certificate, followed by its intermediate certificates.
     chain: Vec<CertificateDer<'static>>,
     pub(super) server: Arc<ServerConfig>,
     verifier: Arc<dyn ClientCertVerifier>,
 }
 
-/// Tells whether a file was replaced: its size, its modification time and its number. Follows
-/// links, because Kubernetes replaces a link.
+/// The size, modification time and id of each certificate file, to detect that one was replaced.
+/// Symbolic links are followed, because Kubernetes replaces a link.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct FileTimes([Option<FileTime>; 3]);
 
@@ -63,20 +63,21 @@ struct FileTime {
 
 impl FileTimes {
     pub(super) fn read(dir: &Path) -> FileTimes {
-        FileTimes([AUTHORITIES, CERTIFICATE, KEY].map(|name| {
+        FileTimes([AUTHORITIES, CERTIFICATE, KEY_FILE].map(|name| {
             let file = fs::metadata(dir.join(name)).ok()?;
             Some(FileTime {
                 bytes: file.len(),
                 modified: file.modified().ok(),
-                number: system::file_number(&file),
+                number: system::file_id(&file),
             })
         }))
     }
 }
 
 impl CertificateSet {
-    /// Loads all files. The key has to fit the certificate, and a CA in `ca.crt` must have signed
-    /// it. `times` was read before, so that a change in between is noticed later.
+    /// Loads the certificate files in `dir`. The key must match the certificate, and a CA in
+    /// `ca.crt` must have signed it. Read `fingerprints` first, so that a change during the loading
+    /// is noticed later.
     pub(super) fn load(
         dir: &Path,
         times: FileTimes,
@@ -88,8 +89,9 @@ impl CertificateSet {
         let authorities = certificates(&path)?;
         let mut roots = RootCertStore::empty();
         for ca in &authorities {
-            let added = roots.add(ca.clone());
-            added.map_err(|error| TlsError::new(&path, error))?;
+            roots
+                .add(ca.clone())
+                .map_err(|error| TlsError::new(&path, error))?;
         }
         let roots = Arc::new(roots);
 
@@ -109,8 +111,9 @@ impl CertificateSet {
             Some((chain, key)) => {
                 let path = dir.join(CERTIFICATE);
                 let own = Own::new(&path, provider, roots, &chain, &key, http)?;
-                let client = client.with_client_auth_cert(chain, key);
-                let client = client.map_err(|error| unusable(&path, error))?;
+                let client = client
+                    .with_client_auth_cert(chain, key)
+                    .map_err(|error| unusable(&path, error))?;
                 (client, Some(own))
             }
         };
@@ -150,9 +153,9 @@ impl Own {
             .map_err(|error| TlsError::new(path, error))?;
         let verifier: Arc<dyn ClientCertVerifier> = Arc::new(ShortChains(verifier));
 
-        let certificate = chain.first();
-        let certificate =
-            certificate.ok_or_else(|| TlsError::new(path, "there is no certificate in it"))?;
+        let certificate = chain
+            .first()
+            .ok_or_else(|| TlsError::new(path, "there is no certificate in it"))?;
         // Verify this side's own certificate now, so that its operator sees the error.
         if let Some(why) = refusal(&*verifier, chain, UnixTime::now()) {
             return Err(TlsError::new(path, why));
@@ -164,7 +167,7 @@ impl Own {
             .with_client_cert_verifier(verifier.clone())
             .with_single_cert(chain.to_vec(), key.clone_key())
             .map_err(|error| unusable(path, error))?;
-        // As for clients, no sessions are resumed.
+        // Disable session resumption, because a resumed session would outlive a removed CA.
         server.session_storage = Arc::new(NoServerSessionStorage {});
         server.send_tls13_tickets = 0;
         server.alpn_protocols = [OURS].iter().chain(http).map(|&name| name.into()).collect();
@@ -177,13 +180,13 @@ impl Own {
         })
     }
 
-    /// Why the other sides refuse this certificate at this time, if they do.
+    /// Why peers would reject this certificate at the time `now`, or `None` if they accept it.
     pub(super) fn refusal(&self, now: UnixTime) -> Option<String> {
         refusal(&*self.verifier, &self.chain, now)
     }
 }
 
-/// Makes the same check as the other sides.
+/// Verifies a certificate chain as peers do. Returns why they would reject it, if they would.
 fn refusal(
     verifier: &dyn ClientCertVerifier,
     chain: &[CertificateDer<'_>],
@@ -199,7 +202,7 @@ fn refusal(
     })
 }
 
-/// Why a certificate and its key cannot be used.
+/// Builds the error for a certificate and key that rustls cannot use.
 fn unusable(path: &Path, error: rustls::Error) -> TlsError {
     match error {
         rustls::Error::InconsistentKeys(_) => TlsError::new(
@@ -210,7 +213,7 @@ fn unusable(path: &Path, error: rustls::Error) -> TlsError {
     }
 }
 
-/// The cryptography of ring, with the key exchanges that it computes fast.
+/// The crypto provider of ring, restricted to the key exchanges that it computes fast.
 fn provider() -> CryptoProvider {
     #[expect(
         deprecated,
@@ -228,24 +231,24 @@ type ChainAndKey = (Vec<CertificateDer<'static>>, PrivateKeyDer<'static>);
 /// Reads the certificate of this side and its key. None if neither file exists.
 fn chain_and_key(dir: &Path) -> Result<Option<ChainAndKey>, TlsError> {
     let certificate = dir.join(CERTIFICATE);
-    let key = dir.join(KEY);
+    let key = dir.join(KEY_FILE);
 
-    // If only one of them is missing, that is a mistake, and reading it reports an error.
+    // If only one of the two files is missing, that is a mistake, and reading it reports an error.
     if !certificate.exists() && !key.exists() {
         return Ok(None);
     }
 
     let chain = certificates(&certificate)?;
     let found = fs::metadata(&key).map_err(|error| TlsError::io(&key, &error))?;
-    if system::is_open_to_all(&found) {
+    if system::is_world_accessible(&found) {
         let why = "all users of this machine can use this key; run `chmod 600` on it";
         return Err(TlsError::new(&key, why));
     }
 
-    let read = PrivateKeyDer::from_pem_slice(&read(&key)?);
-    // Errors of the parser may quote the file.
-    let read = read.map_err(|_| TlsError::new(&key, "this is not a private key in PEM"))?;
-    Ok(Some((chain, read)))
+    // Discard the parser's error, because it may quote the private key.
+    let private_key = PrivateKeyDer::from_pem_slice(&read(&key)?)
+        .map_err(|_| TlsError::new(&key, "this is not a private key in PEM"))?;
+    Ok(Some((chain, private_key)))
 }
 
 fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, TlsError> {
@@ -259,7 +262,7 @@ fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, TlsError> {
 
 fn read(path: &Path) -> Result<Vec<u8>, TlsError> {
     let failed = |error: io::Error| TlsError::io(path, &error);
-    // Checked before reading, so that a wrong file does not fill the memory.
+    // The size is checked before reading, so that a wrong file does not fill the memory.
     if fs::metadata(path).map_err(failed)?.len() > FILE_BYTES_MAX {
         return Err(TlsError::new(path, "the file is too large"));
     }

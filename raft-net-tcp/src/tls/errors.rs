@@ -1,4 +1,4 @@
-//! Says in words why TLS failed.
+//! [`TlsError`], and readable messages for the errors of rustls.
 
 use std::fmt::Display;
 use std::io;
@@ -35,21 +35,21 @@ impl TlsError {
         }
     }
 
-    /// Whether this process may not read a file.
+    /// Whether this process lacks the permission to read a certificate or key file.
     #[must_use]
     pub fn is_permission_denied(&self) -> bool {
         self.is_permission_denied
     }
 }
 
-/// The reason why TLS failed. None if the socket failed.
+/// Describes why TLS failed. Returns `None` if the error comes from the socket.
 pub(super) fn explain(error: &io::Error) -> Option<String> {
     Some(match cause(error)? {
         Error::InvalidCertificate(error) => {
             explain_certificate(error, "the certificate of the other side")
         }
         Error::AlertReceived(alert) => explain_alert(*alert),
-        // This is how rustls reports an answer that is not TLS.
+        // This is how rustls reports a response that is not TLS.
         Error::InvalidMessage(InvalidMessage::InvalidContentType) => {
             "the other side has no TLS".into()
         }
@@ -61,16 +61,19 @@ fn cause(error: &io::Error) -> Option<&Error> {
     error.get_ref()?.downcast_ref()
 }
 
-/// `certificate` is how the text names it.
+/// Describes why a certificate is invalid. `certificate` is the phrase that names it in the
+/// message.
 pub(super) fn explain_certificate(error: &CertificateError, certificate: &str) -> String {
     match error {
         CertificateError::NotValidForNameContext {
             expected,
             presented,
         } => {
-            // They look like `DnsName("localhost")`.
-            let names = presented.iter().filter_map(|name| name.split('"').nth(1));
-            let names: Vec<&str> = names.collect();
+            // rustls formats each presented name like `DnsName("localhost")`.
+            let names: Vec<&str> = presented
+                .iter()
+                .filter_map(|name| name.split('"').nth(1))
+                .collect();
             let names = if names.is_empty() {
                 "no name".into()
             } else {
@@ -115,7 +118,7 @@ fn explain_alert(alert: AlertDescription) -> String {
     }
 }
 
-/// An error of a transport with the reason in words.
+/// Replaces an error of rustls with a readable [`CloseReason::Tls`]. Other errors are unchanged.
 pub(super) fn explained(error: io::Error) -> io::Error {
     match explain(&error) {
         Some(why) => io::Error::other(CloseReason::Tls(why)),
@@ -123,8 +126,8 @@ pub(super) fn explained(error: io::Error) -> io::Error {
     }
 }
 
-/// Like [`explained`]. If the other side wanted another name than those of this side's certificate,
-/// both are in the text. `wanted` is the name that it asked for.
+/// Like [`to_transport_error`], for the acceptor. If the dialer asked for a `requested_name` that
+/// this side's certificate lacks, the message gives the requested and the actual names.
 pub(super) fn explained_to_acceptor(
     error: io::Error,
     wanted: Option<String>,
@@ -146,7 +149,7 @@ pub(super) fn explained_to_acceptor(
     }
 }
 
-/// Whether the other side has answered with something else than TLS. A node without TLS does.
+/// Whether the other side's response was not TLS, as from a node without certificates.
 pub(super) fn has_no_tls(error: &io::Error) -> bool {
     let answer = Error::InvalidMessage(InvalidMessage::InvalidContentType);
     cause(error) == Some(&answer)

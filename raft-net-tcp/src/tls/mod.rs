@@ -1,6 +1,6 @@
-//! TLS for all protocols of a port.
+//! [`Tls`]: the transport with mutual TLS, for both frames and HTTP on one port.
 //!
-//! rustls makes all checks, with its ordinary verifiers. Certificates say who the other side is by
+//! rustls makes all checks, with its ordinary verifiers. Certificates identify the other side by
 //! their DNS names, so the addresses of machines do not matter.
 
 mod certificate;
@@ -47,6 +47,7 @@ pub struct Tls {
     set: Mutex<Arc<CertificateSet>>,
     /// The number of reloads that removed a CA.
     removals: watch::Sender<u64>,
+    /// When the last plaintext connection was accepted, and from which address.
     last_plain: Mutex<Option<(Instant, IpAddr)>>,
 }
 
@@ -54,16 +55,16 @@ enum Kind {
     Client,
     Node {
         id: u64,
-        /// Whether connections without TLS are possible, too.
+        /// Whether plaintext connections are allowed too, for a migration to TLS.
         migrates: bool,
-        /// The versions of HTTP that the node serves.
+        /// The ALPN names of the HTTP versions that the node serves.
         http: &'static [&'static str],
     },
 }
 
 impl Tls {
-    /// TLS for a client. It looks at its files before each connection, and loads them again if they
-    /// have changed.
+    /// Loads the TLS transport of a client. It checks its files before each connection, and reloads
+    /// them if they have changed.
     ///
     /// # Errors
     /// A file is missing or invalid.
@@ -71,8 +72,9 @@ impl Tls {
         Tls::load(dir.into(), Kind::Client)
     }
 
-    /// TLS for a node, which calls [`reload`](Tls::reload) from time to time. `http` has the names
-    /// of the versions of HTTP that it serves, as in ALPN, and the preferred one first.
+    /// Loads the TLS transport of a node, which should call [`reload`](Tls::reload) periodically.
+    /// `http` lists the ALPN names of the HTTP versions that the node serves, the preferred one
+    /// first.
     ///
     /// With `migrates`, the node also accepts plaintext connections, and opens them to nodes that
     /// report that they have no TLS.
@@ -101,7 +103,7 @@ impl Tls {
         })
     }
 
-    /// The directory.
+    /// The absolute path of the certificate directory.
     pub fn dir(&self) -> &Path {
         &self.dir
     }
@@ -117,13 +119,13 @@ impl Tls {
         Some((at.elapsed(), from))
     }
 
-    /// Loads the files again if they have changed. Returns whether they had. New connections then
-    /// use the new certificates, and open ones continue.
+    /// Reloads the certificate files if they have changed, and returns whether it did. New
+    /// connections then use the new certificates, and open ones continue.
     ///
     /// # Errors
     /// A file is missing or invalid. The previous certificates stay in use.
     pub fn reload(&self) -> Result<bool, TlsError> {
-        // Read first, so that the next call notices a change during the loading.
+        // Read the metadata first, so that the next call notices a change during the loading.
         let times = FileTimes::read(&self.dir);
         let before = self.set();
         if times == before.times {
@@ -136,7 +138,7 @@ impl Tls {
         let ca_removed = before.authorities.iter().any(removed);
 
         *lock(&self.set) = Arc::new(set);
-        // Afterwards, so that every connection with the old set hears of it.
+        // Notify after the swap, so that every connection that uses the old CAs is notified.
         if ca_removed {
             self.removals.send_modify(|count| *count += 1);
         }
@@ -179,41 +181,46 @@ impl Tls {
     }
 
     async fn accept_tls(&self, socket: Socket) -> io::Result<Secured> {
-        // Before the certificates, so that no removal is missed.
+        // Subscribe before reading the certificates, so that no CA removal is missed.
         let removals = self.removals.subscribe();
         let set = self.set();
         // Only clients can be without a certificate, and they accept no connections.
         let own = set.own.as_ref().ok_or(io::ErrorKind::Unsupported)?;
 
-        // In two steps, to learn which name the other side expects. If it refuses the certificate,
-        // the error can then say why.
-        let start = LazyConfigAcceptor::new(Acceptor::default(), socket).await;
-        let start = start.map_err(errors::explained)?;
+        // Accept in two steps, to learn the server name (SNI) that the dialer expects. If the
+        // dialer rejects the certificate, the error can then say why.
+        let start = LazyConfigAcceptor::new(Acceptor::default(), socket)
+            .await
+            .map_err(errors::explained)?;
         let wanted = start.client_hello().server_name().map(str::to_owned);
 
-        let stream = start.into_stream(own.server.clone()).await;
-        let stream = stream.map_err(|error| {
-            let certificate = certificate(&own.certificate, removals.clone());
-            errors::explained_to_acceptor(error, wanted, &certificate)
-        })?;
+        let stream = start
+            .into_stream(own.server.clone())
+            .await
+            .map_err(|error| {
+                let certificate = certificate(&own.certificate, removals.clone());
+                errors::explained_to_acceptor(error, wanted, &certificate)
+            })?;
         Ok(secured(stream.into(), removals))
     }
 }
 
-/// What a certificate says. `removals` was made before the certificates of this side were taken, so
-/// that no removal is missed.
+/// Builds a [`Certificate`] from DER. Subscribe to `ca_removals` before reading this side's
+/// certificates, so that no CA removal is missed.
 fn certificate(der: &CertificateDer<'_>, removals: watch::Receiver<u64>) -> Certificate {
     let der = der.clone().into_owned();
     let info = CertificateInfo::from_der(&der);
-    let common_name = info.as_ref().and_then(|info| info.common_name.as_deref());
-    let common_name = common_name.map(Arc::from);
+    let common_name = info
+        .as_ref()
+        .and_then(|info| info.common_name.as_deref())
+        .map(Arc::from);
     let names = info.map(|info| info.names).unwrap_or_default();
 
     let is_for = move |name: &str| {
         let Ok(name) = ServerName::try_from(name) else {
             return false;
         };
-        // Parsed each time, because the parsed certificate borrows its bytes.
+        // The DER is parsed on each call, because the parsed certificate borrows its bytes.
         let parsed = ParsedCertificate::try_from(&der);
         parsed.is_ok_and(|parsed| verify_server_name(&parsed, &name).is_ok())
     };
@@ -226,7 +233,7 @@ fn secured(stream: TlsStream<Socket>, removals: watch::Receiver<u64>) -> Secured
     let certificate = first.map(|der| certificate(der, removals));
 
     Secured {
-        // Clients of HTTP may offer no protocol at all, so everything but ours counts.
+        // HTTP clients may offer no ALPN protocol, so everything but ours counts as HTTP.
         http: connection.alpn_protocol() != Some(OURS.as_bytes()),
         security: Security {
             tls: true,
@@ -250,9 +257,9 @@ impl Kind {
             return Err(refused(why.into()));
         };
 
-        // Only for this check, so it need not learn of removed CAs.
+        // This `Certificate` is only for the check below, so it needs no CA removals.
         let own = certificate(&own.certificate, watch::channel(0).1);
-        // The other side asks for any node if it does not know the id.
+        // A dialer that does not know the id asks for `ANY_NODE`, so both names are required.
         if own.is_node(*id) && own.is_any_node() {
             Ok(set)
         } else {
@@ -266,16 +273,16 @@ impl Kind {
 #[async_trait]
 impl Transport for Tls {
     async fn accept(&self, mut socket: Socket) -> io::Result<Secured> {
-        const FRAMES: u8 = PREAMBLE[0];
+        const PREAMBLE_FIRST_BYTE: u8 = PREAMBLE[0];
         match socket.first_byte().await? {
             Some(TLS_RECORD) => self.accept_tls(socket).await,
             Some(_) if self.migrates() => {
                 let remote = socket.tcp()?.peer_addr()?;
-                // Shows operators whether something still connects without TLS.
+                // Record the connection, so that operators see who still connects without TLS.
                 *lock(&self.last_plain) = Some((Instant::now(), remote.ip()));
                 Plain.accept(socket).await
             }
-            Some(FRAMES) => Err(refuse_frames(socket, Refusal::TlsOnly).await),
+            Some(PREAMBLE_FIRST_BYTE) => Err(refuse_frames(socket, Refusal::TlsOnly).await),
             Some(b'A'..=b'Z') => Err(refuse_http(socket, Refusal::TlsOnly).await),
             Some(_) => {
                 let unknown = CloseReason::WrongProtocol(OtherProtocol::Unknown);
@@ -289,13 +296,13 @@ impl Transport for Tls {
         if matches!(self.kind, Kind::Client)
             && let Err(error) = self.reload()
         {
-            // Renewing replaces one file after the other.
+            // A reload may fail during a renewal, which replaces the files one by one.
             tracing::debug!(%error, "cannot reload the certificates");
         }
 
-        // Read now, because the handshake takes the socket.
+        // Read the address now, because the TLS handshake consumes the socket.
         let remote = socket.tcp()?.peer_addr()?;
-        // As in `accept_tls`, before the certificates.
+        // Subscribe before reading the certificates, so that no CA removal is missed.
         let removals = self.removals.subscribe();
 
         let name = node.map_or_else(|| ANY_NODE.to_owned(), node_name);
@@ -303,7 +310,8 @@ impl Transport for Tls {
         let connector = TlsConnector::from(self.set().client.clone());
         match connector.connect(name, socket).await {
             Ok(stream) => Ok(secured(stream.into(), removals)),
-            // Only this answer leads to a connection without TLS. A wrong certificate never does.
+            // Fall back to plaintext only if the other side has no TLS, never for a bad
+            // certificate.
             Err(error) if self.migrates() && errors::has_no_tls(&error) => {
                 // The first connection is useless, because TLS was already sent on it.
                 let tcp = TcpStream::connect(remote).await?;

@@ -1,6 +1,6 @@
-//! Refuses long certificate chains before any signature is checked.
+//! Rejects long certificate chains before any signature is checked.
 //!
-//! Everyone can make up certificates that name a real CA as their issuer. rustls tries up to 100
+//! Anyone can forge certificates that name a real CA as their issuer. rustls tries up to 100
 //! signatures to find out, which takes 20 times as long as an honest handshake.
 
 use std::sync::Arc;
@@ -11,10 +11,10 @@ use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
 use rustls::{CertificateError, DigitallySignedStruct, DistinguishedName, Error, SignatureScheme};
 
-/// Limit on the certificates between that of the other side and the CA.
+/// The maximum number of intermediate certificates between the other side's certificate and the CA.
 pub(super) const INTERMEDIATES_MAX: usize = 3;
 
-/// A verifier of rustls that gets only short chains.
+/// Wraps a rustls verifier, and rejects chains with more than [`INTERMEDIATES_MAX`] intermediates.
 #[derive(Debug)]
 pub(super) struct ShortChains<V: ?Sized>(pub(super) Arc<V>);
 
@@ -22,7 +22,7 @@ fn check_length(intermediates: &[CertificateDer<'_>]) -> Result<(), Error> {
     if intermediates.len() <= INTERMEDIATES_MAX {
         Ok(())
     } else {
-        // No verifier of rustls returns this error.
+        // No verifier of rustls returns this error, so it identifies a chain that is too long.
         Err(CertificateError::ApplicationVerificationFailure.into())
     }
 }
@@ -82,7 +82,7 @@ impl ServerCertVerifier for ShortChains<WebPkiServerVerifier> {
         ocsp_response: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        // First, because checking the signatures of a long chain takes much processor time.
+        // Check the length first, because verifying a long chain takes much CPU time.
         check_length(intermediates)?;
         self.0
             .verify_server_cert(end_entity, intermediates, server_name, ocsp_response, now)

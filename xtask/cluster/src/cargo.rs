@@ -78,7 +78,7 @@ pub fn packages() -> Result<Vec<Value>> {
         .context("cargo metadata lists no packages")
 }
 
-/// The packages with the programs of a cluster. One command for both compiles `raft-kv` only once:
+/// The packages with the binaries of a cluster. One command for both compiles `raft-kv` only once:
 /// alone, `raft-cli` would need it without its default features.
 ///
 /// TLS and the etcd API are left out, so that the first `cargo xtask cluster` compiles fast.
@@ -89,10 +89,10 @@ pub const PROGRAMS: [&str; 4] = [
     "--features=raft-kv/server",
 ];
 
-/// The features with which the programs are shipped.
+/// The features with which the binaries are shipped.
 pub const SHIPPED: [&str; 2] = ["--features", "tls,etcd,man"];
 
-/// The programs of a cluster.
+/// The binaries of a cluster.
 #[derive(Clone, Debug)]
 pub struct Binaries {
     /// `raft-kv`.
@@ -102,7 +102,7 @@ pub struct Binaries {
 }
 
 impl Binaries {
-    /// Builds both programs without TLS and the etcd API, and with cargo's progress on standard
+    /// Builds both binaries without TLS and the etcd API, and with cargo's progress on standard
     /// error.
     ///
     /// # Errors
@@ -119,7 +119,7 @@ impl Binaries {
         Binaries::build_with(release, &["--features=raft-kv/etcd"])
     }
 
-    /// Builds both programs as they are shipped: with TLS, the etcd API and manual pages.
+    /// Builds both binaries as they are shipped: with TLS, the etcd API and manual pages.
     ///
     /// # Errors
     /// If the build fails.
@@ -127,7 +127,7 @@ impl Binaries {
         Binaries::build_with(release, &SHIPPED)
     }
 
-    /// Builds both programs for a package. They contain no paths of this machine, and `epoch`
+    /// Builds both binaries for a package. They contain no paths of this machine, and `epoch`
     /// instead of the time, so that another build gives the same bytes.
     ///
     /// # Errors
@@ -136,9 +136,10 @@ impl Binaries {
         let profile = ["--release", "--locked"];
         let arguments = [&["build", "--bins"], &PROGRAMS[..], &SHIPPED, &profile].concat();
 
-        let home = std::env::var_os("CARGO_HOME").map(PathBuf::from);
-        let home = home.or_else(|| Some(PathBuf::from(std::env::var_os("HOME")?).join(".cargo")));
-        let home = home.context("neither CARGO_HOME nor HOME is set")?;
+        let home = std::env::var_os("CARGO_HOME")
+            .map(PathBuf::from)
+            .or_else(|| Some(PathBuf::from(std::env::var_os("HOME")?).join(".cargo")))
+            .context("neither CARGO_HOME nor HOME is set")?;
         let renamed = [(home, "/cargo"), (workspace_root(), "/raft-kv")];
         let flags = |option: &str, separator: &str| {
             let flag = |(path, name): &(PathBuf, _)| format!("{option}={}={name}", path.display());
@@ -163,7 +164,7 @@ impl Binaries {
         Binaries::built_by(&mut command(&arguments))
     }
 
-    /// Runs a build that creates both programs.
+    /// Runs a build that creates both binaries.
     ///
     /// # Errors
     /// If the build fails.
@@ -172,7 +173,7 @@ impl Binaries {
         Ok(Binaries { server, client })
     }
 
-    /// Keeps the programs in `folder`, because the next build with other features replaces them.
+    /// Keeps the binaries in `folder`, because the next build with other features replaces them.
     ///
     /// # Errors
     /// The folder cannot be written, or is on another disk.
@@ -186,10 +187,10 @@ impl Binaries {
         Ok(Binaries { server, client })
     }
 
-    /// The programs in `folder`.
+    /// The binaries in `folder`.
     ///
     /// # Errors
-    /// One is missing. The message says how to build them.
+    /// A binary is missing. The message says how to build them.
     pub fn in_folder(folder: &Path) -> Result<Binaries> {
         let binaries = Binaries {
             server: program_in(folder, "raft-kv"),
@@ -208,8 +209,7 @@ impl Binaries {
     }
 }
 
-/// Gives a program a second name, which still exists after cargo has built another one in its
-/// place.
+/// Hard-links a binary to `kept`, so that it survives when cargo replaces the original.
 ///
 /// # Errors
 /// `kept` cannot be written, or is on another disk.
@@ -238,8 +238,8 @@ pub fn artifacts(command: &mut Command) -> Result<Vec<Value>> {
         .context("cannot run cargo")?;
     ensure!(output.status.success(), "the build failed; see above");
 
-    let messages = String::from_utf8_lossy(&output.stdout);
-    let messages = messages.lines().map(serde_json::from_str);
+    let stdout = String::from_utf8_lossy(&output.stdout);
+    let messages = stdout.lines().map(serde_json::from_str);
     Ok(messages.filter_map(Result::ok).collect())
 }
 
@@ -252,7 +252,7 @@ pub fn executables<const N: usize>(
     names: [&str; N],
 ) -> Result<[PathBuf; N]> {
     let executables = artifacts(command)?.into_iter().filter_map(|artifact| {
-        // The unit tests of a program have its name too.
+        // The unit tests of a binary have its name too.
         if artifact.pointer("/profile/test")?.as_bool()? {
             return None;
         }

@@ -1,4 +1,4 @@
-//! What differs between systems, apart from the control of processes in `xtask-process`.
+//! Platform-specific signals and paths. The control of processes is in `xtask-process`.
 
 use std::ffi::c_int;
 use std::path::{Path, PathBuf};
@@ -12,7 +12,7 @@ pub(crate) const STOP_SIGNALS: &[c_int] = &[signal::SIGINT, signal::SIGTERM, sig
 #[cfg(windows)]
 pub(crate) const STOP_SIGNALS: &[c_int] = &[signal::SIGINT, signal::SIGBREAK];
 
-/// The path of a program in a folder. On Windows, it ends with `.exe`.
+/// The path of a binary in a folder. On Windows, it ends with `.exe`.
 pub(crate) fn program_in(folder: &Path, name: &str) -> PathBuf {
     folder.join(format!("{name}{}", std::env::consts::EXE_SUFFIX))
 }

@@ -1,4 +1,5 @@
-//! The target `backups`: all that becomes the state of a node. An accepted state must be usable.
+//! The target `backups`: every input that becomes the state of a node. An accepted state must be
+//! usable.
 
 use std::fs::{self, File};
 use std::io::{self, Write};
@@ -15,7 +16,7 @@ use raft_kv_store::backup::{Backup, BackupState};
 use raft_kv_store::{Import, Store, StoreSnapshotError};
 use raft_log_sim::SimDisk;
 use raft_node_database::{Image, offline};
-use raft_node_disk::{NotRestored, restore_with};
+use raft_node_disk::{NotRestored, RestoreParams, restore_with};
 use raft_node_machine::backup_file::BackupContent;
 use raft_node_machine::wire::{self, SnapshotHead};
 use raft_node_machine::{
@@ -50,7 +51,7 @@ pub(crate) const PARSERS: &[Parser] = &[
     },
 ];
 
-/// The input is the payload of a backup of any kind of state.
+/// Restores the input as the payload of a backup of any kind of state.
 fn forge_backup(input: &[u8]) -> Option<()> {
     let mut payload = sessions::repair_hash(input).unwrap_or_else(|| input.to_vec());
     let mut state = &payload[..];
@@ -71,17 +72,23 @@ fn backup_file(last: LogId, payload: &[u8]) -> Option<NamedTempFile> {
     Some(file)
 }
 
-/// Checks that a valid backup becomes a data directory, and that a node loads that of a store.
-/// Returns none if its numbers are too high for a new cluster.
+/// Checks that a valid backup becomes a data directory, and that a node loads the directory of a
+/// store. Returns none if its numbers are too high for a new cluster.
 fn restore(file: &Path) -> Option<()> {
     let backup = Backup::read(file).unwrap();
     let is_store = backup.state.store().is_some();
 
     let disk = SimDisk::new();
-    let node = (1, Incarnation(1));
-    let log = scripted::log_options();
     let members = [(NodeId(1), "node:1".to_owned())].into();
-    match restore_with(&disk, scripted::dir(), node, log, backup, &members, 1) {
+    let params = RestoreParams {
+        node_id: 1,
+        incarnation: Incarnation(1),
+        log_options: scripted::log_options(),
+        initial_members: &members,
+        predecessors: None,
+        jump: 1,
+    };
+    match restore_with(&disk, scripted::dir(), backup, params) {
         Err(NotRestored::Jump(_)) => return None,
         restored => restored.unwrap(),
     };
@@ -188,8 +195,8 @@ fn payload(applied: Index, state: StateSnapshot) -> Vec<u8> {
     payload
 }
 
-/// The input has commands of the store. One that no leader admits may cause an error, at once or
-/// at the next snapshot.
+/// Applies the input as commands of the store. A command that no leader admits may cause an error,
+/// at once or at the next snapshot.
 fn apply_entries(input: &[u8]) -> Option<()> {
     let mut store = store::empty();
     store::apply(&mut store, store::commands());
@@ -237,7 +244,7 @@ fn sample_commands() -> Vec<Bytes> {
     commands
 }
 
-/// The input is a page of keys from etcd. If they are accepted, their backup must be valid.
+/// Imports the input as a page of keys from etcd. If they are accepted, their backup must be valid.
 fn import_page(input: &[u8]) -> Option<()> {
     let page = etcd::RangeResponse::decode(input).ok()?;
     let mut import = Import::new(page.header?.revision.cast_unsigned()).ok()?;

@@ -1,13 +1,14 @@
-//! The forms that the inputs of several parsers have.
+//! Helpers that split and join fuzz inputs, for several parsers.
 
 use std::io::Write;
 
 use raft_core::LogId;
 use raft_log::SnapshotEncoder;
 
-/// Unlike a length, this stays right when the fuzzer inserts or removes bytes.
+/// Separates the messages in an input. Unlike a length, it stays valid when the fuzzer inserts or
+/// removes bytes.
 const SEPARATOR: &[u8] = b"~~~";
-/// More would only make an input slow.
+/// The most messages in one input. More would only make the input slow.
 const PARTS_MAX: usize = 32;
 
 /// Makes one input of several messages.
@@ -32,11 +33,13 @@ pub(crate) fn split(mut input: &[u8]) -> Vec<&[u8]> {
 
 /// The bytes before and after the first `mark`.
 pub(crate) fn split_once<'a>(input: &'a [u8], mark: &[u8]) -> Option<(&'a [u8], &'a [u8])> {
-    let at = input.windows(mark.len()).position(|it| it == mark)?;
+    let at = input
+        .windows(mark.len())
+        .position(|window| window == mark)?;
     Some((&input[..at], &input[at + mark.len()..]))
 }
 
-/// An input that names one of several things, and has bytes for it.
+/// Builds an input whose prefix selects one of several alternatives, followed by `bytes`.
 pub(crate) fn numbered(number: usize, bytes: &[u8]) -> Vec<u8> {
     [&u16::try_from(number).unwrap().to_le_bytes(), bytes].concat()
 }

@@ -1,6 +1,6 @@
-//! The fuzz targets of the node, the store and the programs. `xtask/fuzz/README.md` lists them.
+//! The fuzz targets of the node, the store and the binaries. `xtask/fuzz/README.md` lists them.
 //!
-//! As `cargo xtask fuzz` builds it, this program is libFuzzer. In any other build, it replays an
+//! As `cargo xtask fuzz` builds it, this binary is libFuzzer. In any other build, it replays an
 //! input, or checks the seeds.
 
 #![cfg_attr(fuzzing, no_main)]
@@ -44,7 +44,7 @@ fn parsers_of(target: &str) -> &'static [Parser] {
     found.expect("there is such a target").1
 }
 
-/// Returns none if the input was refused.
+/// Runs the parser that the input selects. Returns `None` if the input was rejected.
 fn run(parsers: &[Parser], input: &[u8]) -> Option<()> {
     let (&number, input) = input.split_first()?;
     parsers.get(usize::from(number))?.run(input)
@@ -72,10 +72,11 @@ mod fuzzer {
         }
     }
 
-    /// The `main` of a Rust program does this too. Otherwise a closed connection ends the process.
+    /// Ignores SIGPIPE, as the `main` of any Rust binary does. Otherwise a closed connection ends
+    /// the process.
     fn ignore_sigpipe() {
         let _entered = crate::running::RUNTIME.enter();
-        // The handler stays.
+        // The handler stays installed after the drop.
         drop(signal(SignalKind::pipe()).unwrap());
     }
 

@@ -1,17 +1,18 @@
-//! What holds for every parser: it does not panic, and its memory is bounded.
+//! The checks for every parser: it does not panic, and its memory is bounded.
 
 use peak_alloc::PeakAlloc;
 
 #[global_allocator]
 static MEMORY: PeakAlloc = PeakAlloc;
 
-/// The wire format allows a decoder 160. The checks hold two values, and their encodings.
+/// The memory that a parser may take for each byte of input. The wire format allows a decoder 160
+/// bytes, and the checks hold two values and their encodings.
 const BYTES_FOR_A_BYTE: usize = 400;
 
 /// One kind of input, with its checks.
 pub(crate) struct Parser {
     pub(crate) name: &'static str,
-    /// Panics at a finding. Returns none if the product has refused the input.
+    /// Panics at a finding. Returns none if the product has rejected the input.
     pub(crate) check: fn(&[u8]) -> Option<()>,
     /// Valid inputs. Most come from the product's encoders, so they follow a change of a format.
     pub(crate) seeds: fn() -> Vec<Vec<u8>>,

@@ -33,12 +33,13 @@ pub(crate) const PARSERS: &[Parser] = &[
     },
 ];
 
-/// The manifest of the largest database has half of this.
+/// The memory that any input may take. The manifest of the largest database needs half of it.
 const FIXED_BYTES: usize = 128 << 20;
-/// Messages take no time, so two nodes that disagree could otherwise keep the clock from moving.
+/// The most rounds of messages in one step. Messages take no time, so two nodes that disagree could
+/// otherwise keep the clock from moving.
 const HOPS_IN_A_STEP: usize = 12;
 
-/// Returns the node that was behind, if it has caught up.
+/// Runs the cluster with one forged message. Returns the node that was behind, if it has caught up.
 fn forge<K: Kind>(input: &[u8]) -> Option<ScriptedNode<K>> {
     let (number, frame) = split_number(input)?;
     let (&kind, body) = frame.split_first()?;
@@ -75,9 +76,9 @@ struct Cluster<K: Kind> {
     nodes: BTreeMap<NodeId, ScriptedNode<K>>,
     disconnected: Option<NodeId>,
     delivered: Vec<PeerMessage>,
-    /// With their senders.
+    /// The fetch requests so far, with their senders.
     requests: Vec<(NodeId, FetchRequest)>,
-    /// With the number of the message that it replaces.
+    /// The forged message, with the number of the message that it replaces.
     forged: Option<(usize, PeerMessage)>,
 }
 
@@ -118,7 +119,7 @@ impl<K: Kind> Cluster<K> {
             .filter(|node| node.replica.view().applied >= applied)
     }
 
-    /// Returns none if a node has stopped.
+    /// Lets `steps` heartbeat intervals pass. Returns `None` if a node has stopped.
     fn advance(&mut self, steps: usize) -> Option<()> {
         for _ in 0..steps {
             self.nodes.values_mut().for_each(|node| node.advance(STEP));
@@ -131,7 +132,7 @@ impl<K: Kind> Cluster<K> {
         Some(())
     }
 
-    /// Returns the number of messages.
+    /// Delivers the pending messages, and returns their number.
     fn exchange(&mut self) -> Option<usize> {
         let mut sent = Vec::new();
         for node in self.nodes.values_mut() {
@@ -173,13 +174,15 @@ impl<K: Kind> Cluster<K> {
         }
     }
 
-    /// A response that claims to be compressed stays as it is.
+    /// Corrects the checksums in a forged message. A response that claims to be compressed stays as
+    /// it is.
     fn repair_checksums(&self, to: NodeId, message: &mut PeerMessage) -> Option<()> {
         let PeerMessage::Fetch(FetchMessage::Response(response)) = message else {
             return None;
         };
         let mut requests = self.requests.iter();
-        let (_, request) = requests.find(|(from, it)| *from == to && it.id == response.id)?;
+        let (_, request) =
+            requests.find(|(from, request)| *from == to && request.id == response.id)?;
 
         let mut rest = response.blocks.strip_suffix(&[0; 4])?;
         response.blocks = fetch::pack(request, |_, out| {

@@ -18,12 +18,12 @@ use tokio::time::{sleep, timeout};
 
 /// The memory for a node and its buffers.
 pub(crate) const FIXED_BYTES: usize = 256 << 20;
-/// A start takes longer than many inputs. But the state must stay small, so that a finding seldom
-/// depends on earlier inputs.
+/// How many inputs a node gets before it is replaced. A start takes longer than many inputs. But
+/// the state must stay small, so that a finding seldom depends on earlier inputs.
 const INPUTS_FOR_A_NODE: usize = if cfg!(fuzzing) { 200 } else { 1 };
-/// Some requests rightly wait for ever, such as a watch.
+/// How long to wait for a response. Some requests rightly wait for ever, such as a watch.
 const TIMEOUT: Duration = Duration::from_millis(if cfg!(fuzzing) { 20 } else { 500 });
-/// For what must happen, even on a busy machine.
+/// The timeout for steps that must complete, even on a busy machine.
 pub(crate) const HANG_TIMEOUT: Duration = Duration::from_secs(40);
 
 pub(crate) static RUNTIME: LazyLock<Runtime> =
@@ -99,7 +99,7 @@ pub(crate) async fn stop(node: &impl Node) {
     assert!(matches!(exit, Exit::Stopped), "the node has failed: {exit}");
 }
 
-/// `hello` names the user. It is empty without TLS.
+/// Creates the settings of a connection. `hello` names the user, and is empty without TLS.
 pub(crate) fn dial(hello: Bytes) -> Dial {
     Dial::new(NetworkConfig::default(), Role::Client, move || {
         let mut local = Local::new(wire::PROTOCOL, ProcessIdentity::default());
@@ -176,7 +176,7 @@ pub(crate) fn config(home: &TempDir) -> NodeConfig {
     config
 }
 
-/// Returns none after an error, or after a short time.
+/// Awaits `work`. Returns `None` after an error, or after [`TIMEOUT`].
 pub(crate) async fn soon<T, E>(work: impl Future<Output = Result<T, E>>) -> Option<T> {
     timeout(TIMEOUT, work).await.ok()?.ok()
 }

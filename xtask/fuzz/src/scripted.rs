@@ -1,4 +1,4 @@
-//! Nodes on simulated disks, in one thread. Equal inputs make them do the same.
+//! Nodes on simulated disks, in one thread. Equal inputs give equal runs.
 
 use std::path::Path;
 use std::time::Duration;
@@ -70,7 +70,7 @@ pub(crate) fn dir() -> &'static Path {
     Path::new("/data")
 }
 
-/// Starts a node of a cluster with this number of members. None if it refuses its directory.
+/// Starts a node of a cluster with this number of members. None if it rejects its directory.
 pub(crate) fn start<K: Kind>(disk: &SimDisk, id: u64, members: u64) -> Option<ScriptedNode<K>> {
     let mut backend = K::backend(disk, id);
     let (directory, _) = load(
@@ -119,7 +119,7 @@ fn config(id: u64) -> ReplicaConfig {
     }
 }
 
-/// Reads the past of a store with queries and watches. None if one of them fails.
+/// Reads the history of a store with queries and watches. None if one of them fails.
 pub(crate) fn read_history(node: &ScriptedNode<OfStore>) -> Option<()> {
     let backend = node.replica.backend();
     let store = backend.store();

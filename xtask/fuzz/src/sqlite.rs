@@ -50,7 +50,7 @@ pub(crate) const PARSERS: &[Parser] = &[
     },
 ];
 
-/// With higher limits, an input could rightly take minutes.
+/// The step limit of a command. With higher limits, an input could rightly take minutes.
 const STEPS_MAX: u32 = 100_000;
 const QUOTA_BYTES: u64 = 8 << 20;
 /// A read may rightly hold many values of 256 MiB, which is more than libFuzzer allows.
@@ -95,12 +95,12 @@ impl Node for Sqlite {
     }
 }
 
-/// Each has a statement on a line.
+/// The seed scripts, with one statement on each line.
 fn scripts() -> impl Iterator<Item = &'static str> {
     include_str!("../seeds/scripts.sql").split("\n\n")
 }
 
-/// The input is a command without the limits at its end.
+/// Sends the input as a command, which lacks the limits at its end.
 fn send_command(input: &[u8]) -> Option<()> {
     // Such a byte could begin the varint of the step limit, and so multiply it.
     if *input.last()? >= 0x80 {
@@ -149,14 +149,15 @@ fn command_seeds() -> Vec<Vec<u8>> {
         .collect()
 }
 
-/// The input has statements. Each is run as a read and as a write.
+/// Runs each statement of the input as a read and as a write.
 fn run_sql(input: &[u8]) -> Option<()> {
     Running::with(&NODE, start, async |node| {
         let mut accepted = None;
         for sql in input::split(input).into_iter().map(String::from_utf8_lossy) {
             // One read runs at a time, so the query gets the same connection.
-            let limited =
-                node.read(|it| it.set_limit(Limit::SQLITE_LIMIT_LENGTH, READ_VALUE_BYTES_MAX));
+            let limited = node.read(|connection| {
+                connection.set_limit(Limit::SQLITE_LIMIT_LENGTH, READ_VALUE_BYTES_MAX)
+            });
             limited.await.unwrap();
 
             let read = node.query(&sql, (), |_| Ok(())).await;
@@ -184,7 +185,8 @@ fn file_of(script: &str) -> Vec<u8> {
     fs::read(file).unwrap()
 }
 
-/// The input is the number of a chunk in the files of a node, and its content.
+/// Imports the files of a node with one chunk replaced. The input is the number of the chunk, and
+/// its content.
 fn import_directory(input: &[u8]) -> Option<()> {
     let (number, new) = split_number(input)?;
     let mut files = CRASHED.clone();
@@ -224,7 +226,7 @@ fn import(source: &Path, input: &[u8]) -> Option<()> {
 
     RUNTIME.block_on(async {
         let node = Sqlite::start(config).await.unwrap();
-        // The name is random, so that the database has nothing with it.
+        // The name is random, so that the database has no table of that name.
         let table = home.path().file_name().unwrap().display();
         node.execute(&format!("CREATE TABLE [{table}] (x)"), ())
             .await

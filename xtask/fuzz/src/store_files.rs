@@ -81,7 +81,7 @@ fn files_with(text: &str) -> Vec<PathBuf> {
     files
 }
 
-/// As `raft-kv/files/src/blocks.rs` specifies it.
+/// The checksum of a block, as `raft-kv/files/src/blocks.rs` specifies it.
 fn checksum(file: &Path, offset: usize, content: &[u8]) -> [u8; 4] {
     let position = crc32c_append(
         crc32c(name(file).as_bytes()),
@@ -148,7 +148,7 @@ fn block_seeds() -> Vec<Vec<u8>> {
     BLOCKS.iter().enumerate().map(seed).collect()
 }
 
-/// The input is the number of a file to damage as well, and the payload of the checkpoint.
+/// The input is the number of a file to corrupt as well, and the payload of the checkpoint.
 fn replace_checkpoint(input: &[u8]) -> Option<()> {
     let (damaged, payload) = split_number(input)?;
     let payload = sessions::repair_hash(payload).unwrap_or_else(|| payload.to_vec());

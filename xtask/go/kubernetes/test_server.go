@@ -31,7 +31,7 @@ func RunEtcd(t testing.TB, settings *embed.Config) *kubernetes.Client {
 	check(t, err)
 	t.Cleanup(func() { client.Close() })
 
-	// The node answers a read as soon as it is the leader.
+	// The node serves a read as soon as it is the leader.
 	ctx, cancel := context.WithTimeout(context.Background(), time.Minute)
 	defer cancel()
 	_, err = client.KV.Get(ctx, "ready")

@@ -61,7 +61,7 @@ func newCluster(s server, addresses []string, snapshotsOften bool, folder string
 	return c
 }
 
-// start returns when all nodes answer reads. The caller must call close, also after an error.
+// start returns when all nodes serve reads. The caller must call close, also after an error.
 func (c *cluster) start() (err error) {
 	for _, n := range c.nodes {
 		if err := n.start(); err != nil {

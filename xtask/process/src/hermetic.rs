@@ -99,7 +99,7 @@ mod tests {
         // The last seven digits are the signals up to 28. The C library reserves some higher ones.
         let status = stdout(hermetic_command("cat").arg("/proc/self/status"));
         for field in ["SigIgn:", "SigBlk:"] {
-            let line = status.lines().find(|it| it.starts_with(field)).unwrap();
+            let line = status.lines().find(|line| line.starts_with(field)).unwrap();
             assert!(line.ends_with("0000000"), "{line}");
         }
 

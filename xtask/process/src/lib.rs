@@ -84,7 +84,7 @@ impl Process {
     /// Kills the process unless it has ended, and reaps it.
     ///
     /// # Errors
-    /// If the system refuses that.
+    /// If the system cannot kill or reap it.
     pub fn kill(&mut self) -> io::Result<()> {
         self.child.kill()?;
         self.child.wait()?;

@@ -1,10 +1,10 @@
-//! The processor time, memory, threads and descriptors of a process. Each function fails if there
-//! is no process with this id, and on other systems than Linux.
+//! The CPU time, memory, threads and descriptors of a process. Each function fails if there is no
+//! process with this id, and on other systems than Linux.
 
 use std::time::Duration;
 use std::{fs, io};
 
-/// Linux reports processor time in these units, on every platform.
+/// Linux reports CPU time in these units, on every platform.
 const TICK: Duration = Duration::from_millis(10);
 
 /// The user and system time that a process has used.
@@ -40,7 +40,7 @@ pub fn peak_resident_kib(id: u32) -> io::Result<u64> {
     status_kib(id, "VmHWM:")
 }
 
-/// The resident memory of a process, without the code of its program and other files.
+/// The resident memory of a process, without the code of its binary and other files.
 pub fn anonymous_kib(id: u32) -> io::Result<u64> {
     status_kib(id, "RssAnon:")
 }

@@ -1,8 +1,8 @@
-//! A program as a user would write it, for `cargo xtask soak-app`. It numbers the notes of each
-//! writer, and keeps the newest ones in a `State` or in SQLite.
+//! The application that `cargo xtask soak-app` tests, written as a user would write it. It numbers
+//! the notes of each writer, and keeps the newest ones in a `State` or in SQLite.
 //!
-//! It contains four releases, so that an upgrade needs no build. Its arguments have the names of
-//! those of `raft-kv`, so that the same code can run clusters of both.
+//! It contains four releases, so that an upgrade needs no build. Its flags have the same names as
+//! the flags of `raft-kv`, so that the same code can run clusters of both.
 
 mod service;
 mod sqlite;
@@ -76,7 +76,8 @@ impl Arguments {
         config.dial_override = self.dial_override.iter().cloned().collect();
         config.tls_dir.clone_from(&self.tls_dir);
 
-        // What takes days with the defaults has to happen within seconds.
+        // With the defaults, snapshots, divergence checks and scrubs would be too rare for a short
+        // run.
         config.snapshot_every = 100;
         config.snapshot_tail = 20;
         config.segment_bytes = 16 << 10;

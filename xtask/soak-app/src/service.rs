@@ -1,4 +1,4 @@
-//! Answers clients on 127.0.0.2, at the port that the node has on 127.0.0.1. Each request and each
+//! Serves clients on 127.0.0.2, at the port that the node has on 127.0.0.1. Each request and each
 //! response is a line of words:
 //!
 //! | request | response |
@@ -34,7 +34,7 @@ pub(crate) trait Notes: AsRef<NodeControl> + Clone + Send + Sync + 'static {
     /// Starts the node, and waits until it can serve.
     async fn open(config: NodeConfig, release: u8) -> Result<Self>;
 
-    /// Returns the position of the note.
+    /// Adds a note, and returns its position.
     fn add(&self, writer: u32, note: String) -> impl Future<Output = Result<u32>> + Send;
 
     fn list(&self, writer: u32) -> impl Future<Output = Result<Listing>> + Send;
@@ -45,7 +45,7 @@ pub(crate) trait Notes: AsRef<NodeControl> + Clone + Send + Sync + 'static {
 pub(crate) struct Listing {
     /// The number of notes that were ever added.
     pub(crate) count: u32,
-    /// Oldest first.
+    /// The notes that are still kept, oldest first.
     pub(crate) kept: Vec<String>,
 }
 

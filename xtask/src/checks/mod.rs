@@ -1,7 +1,7 @@
-//! What `ci`, `long` and `portability` have in common: each runs a list of parts.
+//! Runs the named checks, called *parts*, of which `ci`, `long` and `portability` consist.
 //!
-//! A part runs in a process of its own, which reports an [`Outcome`] in a file. So its processor
-//! time is known, and not even its crash keeps the next part from running.
+//! A part runs in a process of its own, which reports an [`Outcome`] in a file. So its CPU time is
+//! known, and not even its crash keeps the next part from running.
 
 pub(crate) mod needs;
 mod summary;
@@ -47,7 +47,7 @@ pub(crate) struct Selection {
     report_to: Option<PathBuf>,
 }
 
-/// What a process was asked to do.
+/// The task that the command line gives to this process.
 pub(crate) enum Task<'a, Run> {
     /// Call [`list`].
     List,
@@ -74,7 +74,10 @@ impl Selection {
             );
         }
 
-        let selected: Vec<_> = parts.iter().filter(|it| self.selects(it.name)).collect();
+        let selected: Vec<_> = parts
+            .iter()
+            .filter(|part| self.selects(part.name))
+            .collect();
         let first = selected.first().context("--skip leaves no part to run")?;
         Ok(match &self.report_to {
             Some(file) => Task::Report(first, file),
@@ -95,7 +98,7 @@ pub(crate) struct Outcome {
     pub(crate) error: Option<String>,
     not_run: Vec<NotRun>,
     elapsed: Duration,
-    /// Only Linux measures it.
+    /// The CPU time of the part. Only Linux measures it.
     processor_time: Option<Duration>,
 }
 
@@ -127,7 +130,8 @@ impl<Run> Part<Run> {
     }
 
     fn try_start(&self, command: &[&str], mode: Mode) -> Result<Outcome> {
-        // Asked only once, because Linux gives another answer after cargo has replaced the file.
+        // Read the path only once, because Linux reports another one after cargo has replaced the
+        // file.
         static XTASK: LazyLock<PathBuf> =
             LazyLock::new(|| std::env::current_exe().expect("this program has a path"));
 
@@ -226,8 +230,9 @@ pub(crate) fn list<Run>(parts: &[Part<Run>]) {
 /// Runs a program that must succeed.
 pub(crate) fn passes(command: &mut Command) -> Result<()> {
     let program = command.get_program().display().to_string();
-    let status = command.status();
-    let status = status.with_context(|| format!("cannot run {program}"))?;
+    let status = command
+        .status()
+        .with_context(|| format!("cannot run {program}"))?;
 
     ensure!(status.success(), "{program} ended with {status}; see above");
     Ok(())

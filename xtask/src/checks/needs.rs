@@ -1,4 +1,4 @@
-//! What checks need besides Rust, and the list of those that did not run without it.
+//! The tools that checks need besides Rust, and the list of checks that did not run without them.
 //!
 //! A test that needs something is ignored, with a reason such as "needs curl, etcdctl". So
 //! `cargo test` never reports it as passed without running it. `cargo xtask ci` runs it if the
@@ -13,9 +13,9 @@ use serde::{Deserialize, Serialize};
 
 struct Need {
     name: &'static str,
-    /// A shell command that succeeds if the machine has it.
+    /// A shell command that succeeds if the machine has the tool.
     probe: &'static str,
-    /// How to get it.
+    /// How to install the tool.
     advice: &'static str,
 }
 
@@ -152,7 +152,7 @@ const NEEDS: [Need; 26] = [
     },
 ];
 
-/// Many containers forbid these, even in CI.
+/// The one need that CI may lack, because many containers forbid network namespaces.
 const NETWORK_NAMESPACES: &str = "network namespaces";
 
 /// A test or a check that did not run.
@@ -160,7 +160,7 @@ const NETWORK_NAMESPACES: &str = "network namespaces";
 pub(crate) struct NotRun {
     what: String,
     advice: String,
-    /// Whether CI may pass without it.
+    /// Whether CI may pass without this check.
     is_excused: bool,
 }
 
@@ -172,10 +172,12 @@ pub(crate) struct NotRun {
 pub(crate) fn are_met(check: &str, needs: &str) -> Result<bool> {
     let mut are_met = true;
     for name in needs.split(", ") {
-        let need = NEEDS.iter().find(|need| need.name == name);
-        let need = need.with_context(|| {
-            format!("{check} needs `{name}`, which xtask/src/checks/needs.rs does not list")
-        })?;
+        let need = NEEDS
+            .iter()
+            .find(|need| need.name == name)
+            .with_context(|| {
+                format!("{check} needs `{name}`, which xtask/src/checks/needs.rs does not list")
+            })?;
 
         if !succeeds(need.probe) {
             are_met = false;
@@ -207,7 +209,7 @@ pub(crate) fn has_target(check: &str, target: &str) -> bool {
     is_installed
 }
 
-/// Nobody reads the summary of a CI run that passes. So there, a check that did not run fails.
+/// Fails in CI if a check did not run, because nobody reads the summary of a CI run that passes.
 pub(super) fn are_tolerated(not_run: &[NotRun]) -> Result<()> {
     ensure!(
         std::env::var_os("CI").is_none() || not_run.iter().all(|check| check.is_excused),
@@ -236,7 +238,7 @@ fn note(check: NotRun) {
     noted().push(check);
 }
 
-/// What this process has noted since the last call.
+/// Takes the checks that this process has skipped since the last call.
 pub(crate) fn take_noted() -> Vec<NotRun> {
     std::mem::take(&mut noted())
 }
@@ -269,12 +271,12 @@ mod tests {
 
     #[test]
     fn the_summary_lists_checks_under_what_they_need() {
-        let checks = [("a::x", "get A"), ("c", "get C"), ("a::y", "get A")];
-        let checks = checks.map(|(what, advice)| NotRun {
-            what: what.into(),
-            advice: advice.into(),
-            is_excused: false,
-        });
+        let checks =
+            [("a::x", "get A"), ("c", "get C"), ("a::y", "get A")].map(|(what, advice)| NotRun {
+                what: what.into(),
+                advice: advice.into(),
+                is_excused: false,
+            });
 
         assert_eq!(
             summary(checks.iter()),

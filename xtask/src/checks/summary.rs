@@ -1,4 +1,4 @@
-//! What a list of parts prints at its end.
+//! The summary table at the end of `ci`, `long` and `portability`.
 
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ use super::{Outcome, needs};
 pub(crate) const HEADINGS: &str = "part          result          elapsed  processor";
 
 impl Outcome {
-    /// Its line in a table.
+    /// The line of this outcome in the summary table.
     pub(crate) fn row(&self) -> String {
         let verdict = if self.is_ok() {
             "ok"

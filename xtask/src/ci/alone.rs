@@ -65,8 +65,8 @@ fn check_with_rust(oldest: &str, selection: &[&str]) -> Result<()> {
         return super::cargo_passes(&check, &[]);
     }
 
-    let toolchains = printed(Command::new("rustup").args(["toolchain", "list"]));
-    let toolchains = toolchains.unwrap_or_default();
+    let toolchains =
+        printed(Command::new("rustup").args(["toolchain", "list"])).unwrap_or_default();
     let mut names = toolchains.split_whitespace();
     let Some(toolchain) = names.find(|name| is_release_of(name, oldest)) else {
         let advice = format!("run `rustup toolchain install {oldest}`");

@@ -13,7 +13,7 @@ const README: &str = "README.md";
 const TESTING: &str = "docs/testing.md";
 const LIMITS: &str = "docs/limits.md";
 
-/// Contains the checks of the simulator.
+/// The folder with the invariants of the simulator.
 const SIMULATOR: &str = "raft-kv/sim/src/";
 
 /// Everything that a table can cite.
@@ -25,13 +25,13 @@ pub(super) struct Evidence {
 }
 
 struct Test {
-    /// From the root of the workspace.
+    /// The path of the file, from the root of the workspace.
     file: String,
     function: String,
 }
 
 impl Evidence {
-    /// Begins with the names of the mutants.
+    /// Creates evidence that has only the names of the mutants so far.
     pub(super) fn new(mutants: BTreeSet<String>) -> Self {
         Self {
             tests: Vec::new(),
@@ -57,7 +57,9 @@ impl Evidence {
 
         // The message of a violation begins with the number of its invariant.
         if file.starts_with(SIMULATOR) {
-            let words = text.split('"').filter_map(|it| it.split(' ').next());
+            let words = text
+                .split('"')
+                .filter_map(|fragment| fragment.split(' ').next());
             let numbers = words.filter(|word| is_invariant(word));
             self.invariants.extend(numbers.map(str::to_owned));
         }
@@ -102,7 +104,7 @@ impl Evidence {
         let Some((module, function)) = name.rsplit_once("::") else {
             return false;
         };
-        // Those are the paths of files, and methods of types.
+        // Skip the paths of files, and the methods of types.
         if module.contains(|c: char| c == '/' || c.is_uppercase()) {
             return false;
         }
@@ -128,7 +130,10 @@ fn unsupported(guarantees: &str, table: &str) -> Vec<String> {
     }
 
     // The first two lines are the head of the table.
-    let rows = table.lines().filter_map(|it| it.strip_prefix('|')).skip(2);
+    let rows = table
+        .lines()
+        .filter_map(|line| line.strip_prefix('|'))
+        .skip(2);
     for (promise, cited) in rows.filter_map(|row| row.split_once('|')) {
         if quoted(cited).next().is_none() {
             wrong.push(format!("{TESTING}: cite a check for: {}", promise.trim()));

@@ -8,7 +8,7 @@ use serde_json::Value;
 
 use crate::cargo;
 
-/// The documents for the authors of other programs.
+/// The documents for the authors of applications.
 const DOCUMENTS: [&str; 11] = [
     "README.md",
     "raft-core/README.md",
@@ -41,7 +41,7 @@ pub(super) fn check() -> Result<()> {
 
     let manifest = folder.join("Cargo.toml");
     write(&manifest, &workspace(&read(&root.join("Cargo.toml"))?)?)?;
-    // The same versions as everywhere. Cargo adds the new projects.
+    // Use the versions of the workspace. Cargo adds the new projects to the lock file.
     fs::copy(root.join("Cargo.lock"), folder.join("Cargo.lock"))?;
     let manifest = manifest.display().to_string();
     let place = ["--target-dir", "target", "--manifest-path", &manifest];
@@ -69,7 +69,7 @@ fn workspace(of: &str) -> Result<String> {
     Ok(format!("{workspace}\n[profile.dev]\n{profiles}"))
 }
 
-/// What a reader copies from a README.
+/// The dependencies and examples that a reader copies from a README.
 #[derive(Debug, PartialEq)]
 struct Project {
     dependencies: String,

@@ -50,7 +50,7 @@ const LAYERS: [(&str, &[&str]); 38] = [
     ("raft-kv-files", &["raft-kv-store", "raft-node-disk"]),
     ("raft-kv-recover", &["raft-kv-files", "raft-node-recover"]),
     ("raft-kv-service", &["raft-kv-files", "raft-node-runtime"]),
-    // The programs.
+    // The binaries.
     ("raft-kv-command-line", &["raft-node-machine"]),
     (
         "raft-kv",
@@ -134,7 +134,7 @@ fn tests_may_use(name: &str, on: &str) -> bool {
     match on {
         "raft-log-sim" | "xtask-cluster" | "xtask-fixtures" | "xtask-http" | "xtask-process"
         | "xtask-testing" => true,
-        // Clients need a server, and the programs are tried with other state machines too.
+        // Clients need a server, and the binaries are tried with other state machines too.
         "raft-kv" | "raft-sqlite" => name == "raft-cli",
         "raft-core" | "raft-kv-store" | "raft-node-machine" => name == "raft-kv-client",
         "raft-node" => ["raft-kv", "raft-kv-sim", "raft-cli"].contains(&name),
@@ -211,8 +211,8 @@ fn benches_are_locked() -> Result<()> {
     Ok(())
 }
 
-/// Checks that xtask needs no other features of common dependencies than the programs of a cluster.
-/// Otherwise `cargo xtask cluster` would compile the programs twice, because `xtask/start` builds
+/// Checks that xtask needs no other features of common dependencies than the binaries of a cluster.
+/// Otherwise `cargo xtask cluster` would compile the binaries twice, because `xtask/start` builds
 /// them together with xtask.
 fn programs_compile_once() -> Result<()> {
     let programs = [&["--edges", "normal,build"], &cargo::PROGRAMS[..]].concat();
@@ -260,7 +260,7 @@ fn features(options: &[&str]) -> Result<BTreeSet<String>> {
 }
 
 /// Checks that a node, and `raft-kv` without its default features, do not need the dependencies of
-/// the program.
+/// the binary.
 fn libraries_are_light() -> Result<()> {
     const PROGRAM: [&str; 6] = [
         "clap",

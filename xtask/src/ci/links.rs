@@ -106,8 +106,8 @@ mod tests {
 
     #[test]
     fn a_link_to_a_function_needs_its_definition() {
-        let root = tempfile::tempdir().unwrap();
-        let root = root.path();
+        let folder = tempfile::tempdir().unwrap();
+        let root = folder.path();
         fs::write(root.join("a.rs"), "fn tick() { step() } fn open<S>() {}").unwrap();
         let faults = |label| broken(root, "a.md", &format!("[a](a.rs), [`{label}`](a.rs)")).len();
 
@@ -136,8 +136,8 @@ mod tests {
 
     #[test]
     fn a_link_needs_its_file_and_its_heading() {
-        let root = tempfile::tempdir().unwrap();
-        let root = root.path();
+        let folder = tempfile::tempdir().unwrap();
+        let root = folder.path();
         fs::create_dir(root.join("sub")).unwrap();
         fs::write(root.join("sub/a.md"), "# Top\n```sh\n# comment\n```\n").unwrap();
         fs::write(root.join("b.md"), "## A node's `apply`\n").unwrap();

@@ -177,7 +177,7 @@ struct Stage {
 
 /// The order of the parts. Each stage waits for the one before.
 ///
-/// `build` and `quick-start` replace the programs that `slow` starts, so they never run beside it.
+/// `build` and `quick-start` replace the binaries that `slow` starts, so they never run beside it.
 /// Only one cargo at a time compiles with a profile, and the simulator has one of its own.
 const STAGES: [Stage; 4] = [
     Stage {
@@ -230,7 +230,10 @@ fn run_stages(selected: &[&Part]) -> Result<()> {
     );
 
     let begun = Instant::now();
-    let outcomes: Vec<Outcome> = STAGES.iter().flat_map(|it| it.run(selected)).collect();
+    let outcomes: Vec<Outcome> = STAGES
+        .iter()
+        .flat_map(|stage| stage.run(selected))
+        .collect();
 
     checks::print_table(&outcomes, begun.elapsed());
     checks::conclude("ci", &outcomes)
@@ -240,9 +243,10 @@ impl Stage {
     /// Runs those of its parts that are selected.
     fn run(&self, selected: &[&Part]) -> Vec<Outcome> {
         let find = |name: &&str| selected.iter().copied().find(|part| part.name == *name);
-        let lists = std::iter::once(&self.foreground).chain(self.background);
-        let lists = lists.map(|names| Vec::from_iter(names.iter().filter_map(find)));
-        let mut lists = lists.filter(|parts| !parts.is_empty());
+        let mut lists = std::iter::once(&self.foreground)
+            .chain(self.background)
+            .map(|names| Vec::from_iter(names.iter().filter_map(find)))
+            .filter(|parts| !parts.is_empty());
 
         let run = |parts: Vec<&Part>, mode| -> Vec<Outcome> {
             parts.iter().map(|part| part.start(&["ci"], mode)).collect()
@@ -290,7 +294,7 @@ fn has_no_warnings(arguments: &[&str]) -> Result<()> {
     Ok(())
 }
 
-/// Checks the programs one at a time. So each has only the features that it needs itself, and none
+/// Checks the binaries one at a time. So each has only the features that it needs itself, and none
 /// for tests.
 fn install() -> Result<()> {
     ["raft-kv", "raft-cli"]
@@ -349,8 +353,7 @@ pub(crate) fn package_compiles(manifest: &str, environment: &[(&str, &str)]) -> 
     cargo_passes(&arguments, environment)
 }
 
-/// Builds the programs without test-only features. Then something may be unused that the tests
-/// use.
+/// Builds the binaries without test-only features. Then something may be unused that the tests use.
 fn build() -> Result<()> {
     has_no_warnings(&[&["build", "--bins"], &cargo::PROGRAMS[..]].concat())
 }
@@ -369,7 +372,8 @@ fn is_slow(test: &Test) -> bool {
     test.mark.tier == Tier::Slow
 }
 
-/// The demo calls cargo, so its tests would have to wait for other parts that compile.
+/// Whether a test starts the demo. The demo calls cargo, so these tests would have to wait for
+/// other parts that compile.
 fn starts_the_demo(test: &Test) -> bool {
     let files = ["cluster_command::", "demo_page::", "quick_start::"];
     files.iter().any(|file| test.name.starts_with(file))

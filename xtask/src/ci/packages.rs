@@ -1,5 +1,5 @@
 //! Checks that `cargo package` works for the crates that users can take, and that `cargo publish`
-//! refuses all.
+//! rejects all.
 
 use std::fs;
 use std::path::Path;
@@ -10,7 +10,7 @@ use tempfile::TempDir;
 use super::cargo_passes;
 use crate::{cargo, mutants};
 
-/// A package contains only the files in its own folder, so each has a copy of these.
+/// A package contains only the files in its own folder, so each has a copy of these licences.
 const LICENCES: [&str; 2] = ["LICENSE-APACHE", "LICENSE-MIT"];
 
 /// Creates the packages, and compiles nothing.
@@ -58,11 +58,12 @@ fn package(options: &[&str]) -> Result<()> {
     cargo_passes(&arguments, &[])
 }
 
-/// Cargo packages a crate only if its dependencies may be published.
+/// Copies the source with `publish = true`. Cargo packages a crate only if its dependencies may be
+/// published.
 fn publishable_copy() -> Result<TempDir> {
     let root = cargo::workspace_root();
-    let manifest = fs::read_to_string(root.join("Cargo.toml"))?;
-    let manifest = manifest.replace("publish = false", "publish = true");
+    let manifest =
+        fs::read_to_string(root.join("Cargo.toml"))?.replace("publish = false", "publish = true");
 
     let copy = tempfile::tempdir().context("cannot create a temporary folder")?;
     mutants::copy_source(&root, copy.path(), [("Cargo.toml".into(), manifest)].into())?;

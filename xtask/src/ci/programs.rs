@@ -1,6 +1,6 @@
-//! Checks that every test file belongs to a test program.
+//! Checks that every test file belongs to a test binary.
 //!
-//! A package with `autotests = false` lists its test programs in the manifest. Its other test files
+//! A package with `autotests = false` lists its test binaries in the manifest. Its other test files
 //! are modules of `tests/all.rs`. A file that is neither is never compiled, so its tests would
 //! never fail.
 
@@ -9,7 +9,7 @@ use std::path::Path;
 
 use anyhow::{Context, Result};
 
-/// The test files that belong to no program, one line each.
+/// The test files that belong to no binary, one line each.
 pub(super) fn forgotten(root: &Path, packages: &[&str]) -> Result<Vec<String>> {
     let mut wrong = Vec::new();
     for package in packages {
@@ -40,7 +40,7 @@ pub(super) fn forgotten(root: &Path, packages: &[&str]) -> Result<Vec<String>> {
     Ok(wrong)
 }
 
-/// Whether a file is a program of its own, or a module of `tests/all.rs`.
+/// Whether a file is a binary of its own, or a module of `tests/all.rs`.
 fn belongs(name: &str, manifest: &str, all: &str) -> bool {
     let program = format!("name = \"{name}\"");
     let path = format!("path = \"tests/{name}.rs\"");

@@ -5,10 +5,10 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::path::Path;
 
-/// Lists faults of other systems.
+/// The document that lists faults of other systems.
 pub(super) const KNOWN_FAULTS: &str = "docs/faults.md";
 
-/// Quotes code.
+/// The document that quotes source code.
 pub(super) const TOUR: &str = "docs/tour.md";
 
 /// The start of a path in this repository.

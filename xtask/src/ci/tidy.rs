@@ -61,7 +61,7 @@ const IMPURE: [&str; 19] = [
     "f64",
 ];
 
-/// The folders of the libraries. They must not name the flags or commands of a program.
+/// The folders of the libraries. They must not name the flags or commands of a binary.
 const LIBRARIES: [&str; 11] = [
     "raft-core/src/",
     "raft-log/src/",

@@ -24,7 +24,7 @@ pub(super) struct List {
     pub(super) revision: u64,
 }
 
-/// What a watch reports.
+/// An event of a watch.
 pub(super) enum Change {
     Added(Object),
     Modified(Object),
@@ -49,8 +49,8 @@ impl Api {
     }
 
     pub(super) fn version(&self) -> Result<String> {
-        let version: Value = serde_json::from_slice(&self.get("/version")?)?;
-        let version = version.get("gitVersion").and_then(Value::as_str);
+        let response: Value = serde_json::from_slice(&self.get("/version")?)?;
+        let version = response.get("gitVersion").and_then(Value::as_str);
         Ok(version.context("no version")?.to_owned())
     }
 

@@ -30,7 +30,7 @@ pub(super) struct Load<'a> {
     pods: Vec<Vec<Object>>,
 }
 
-/// What the threads of the load share.
+/// The state that the threads of the load share.
 struct Run<'a> {
     api: &'a Api,
     has_ended: AtomicBool,
@@ -151,7 +151,8 @@ impl Run<'_> {
     fn list(&self, pods: usize) -> Result<()> {
         let list = |kind| match self.api.list(kind) {
             Ok(list) => Ok(Some(list.objects.len())),
-            // The node was killed in the middle of its response. The API server does not retry then.
+            // The node was killed in the middle of its response. The API server does not retry
+            // then.
             Err(error) if format!("{error:#}").contains("error reading from server") => Ok(None),
             Err(error) => Err(error.context("a list has failed")),
         };

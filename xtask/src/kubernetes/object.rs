@@ -64,7 +64,7 @@ pub(super) const EVENT: Kind = Kind {
     spec: || field(2, LOAD.as_bytes()),
 };
 
-/// What the checks need to know about an object.
+/// The fields of an object that the checks compare.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Object {
     pub(super) name: String,

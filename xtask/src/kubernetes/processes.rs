@@ -1,4 +1,4 @@
-//! Starts the store and the API server, with TLS and rights as in `docs/kubernetes.md`.
+//! Starts the store and the API server, with TLS and permissions as in `docs/kubernetes.md`.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -23,7 +23,7 @@ pub(super) struct Store {
 }
 
 impl Store {
-    /// Creates all certificates in `folder`, starts the nodes, and closes access.
+    /// Creates all certificates in `folder`, starts the nodes, and enables authentication.
     pub(super) fn start(binaries: Binaries, folder: &Path) -> Result<Store> {
         let mut settings = Settings::new(binaries, folder, 3)?;
         settings.echo = Echo::Files;
@@ -124,7 +124,7 @@ impl ApiServer {
         command
             .args(flags.split_whitespace())
             .current_dir(&store.certs);
-        // With this, it ends if a cache differs from the store.
+        // With this variable, the API server exits if a cache differs from the store.
         command.env("KUBE_WATCHCACHE_CONSISTENCY_CHECKER", "true");
 
         let log = store.certs.with_file_name("kube-apiserver.log");

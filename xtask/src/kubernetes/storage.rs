@@ -90,7 +90,8 @@ pub(super) fn run(server: &Path) -> Result<()> {
     Ok(())
 }
 
-/// The path is always the same, because Go's build cache depends on it.
+/// Returns an empty working folder. Its path is always the same, because Go's build cache depends
+/// on it.
 fn empty_folder() -> Result<PathBuf> {
     let folder = go::output_folder("kubernetes/storage-tests")?;
     let emptied = fs::remove_dir_all(&folder).and_then(|()| fs::create_dir(&folder));

@@ -29,13 +29,13 @@ pub(super) fn benchmarks() -> Result<()> {
     ])
 }
 
-/// Installs the programs in a temporary folder. Unlike `cargo build`, `cargo install` leaves out
-/// the development dependencies, so it refuses some manifests that CI accepts. A debug build
-/// shows that too, and other parts make a release build.
+/// Installs the binaries in a temporary folder. Unlike `cargo build`, `cargo install` leaves out
+/// the development dependencies, so it rejects some manifests that CI accepts. A debug build shows
+/// that too, and other parts make a release build.
 pub(super) fn install() -> Result<()> {
     let folder = tempfile::tempdir().context("cannot create a temporary folder")?;
     let root = format!("--root={}", folder.path().display());
-    // In the usual folder, the programs would replace those that a local cluster uses.
+    // In the usual folder, the binaries would replace those that a local cluster uses.
     let target_dir = "--target-dir=target/install";
     let install = ["install", "--locked", "--debug", &root, target_dir];
 

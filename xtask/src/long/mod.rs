@@ -48,7 +48,8 @@ pub struct Arguments {
     /// First seed [default: that of a failed or interrupted attempt, or else a random one]
     #[arg(long, value_name = "S", value_parser = clap::value_parser!(u64).range(..1 << 62))]
     first: Option<u64>,
-    /// Commit that the parts `upgrade` and `interfaces` compare with; by default the previous release
+    /// Commit that the parts `upgrade` and `interfaces` compare with; by default the previous
+    /// release
     #[arg(long, value_name = "COMMIT", default_value = baseline::PREVIOUS_RELEASE)]
     baseline: String,
 }

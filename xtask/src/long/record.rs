@@ -13,7 +13,7 @@ use crate::checks::{HEADINGS, Outcome};
 
 pub(super) struct Record {
     file: PathBuf,
-    /// By the names of the parts.
+    /// The latest attempts, by the name of the part.
     attempts: BTreeMap<String, Attempt>,
 }
 
@@ -29,8 +29,9 @@ struct Attempt {
 
 /// Creates the folder of the record. Keeps other runs out of it until the result is dropped.
 pub(super) fn lock(folder: &Path) -> Result<File> {
-    let file = fs::create_dir_all(folder).and_then(|()| File::create(folder.join("lock")));
-    let file = file.with_context(|| format!("cannot write in {}", folder.display()))?;
+    let file = fs::create_dir_all(folder)
+        .and_then(|()| File::create(folder.join("lock")))
+        .with_context(|| format!("cannot write in {}", folder.display()))?;
 
     file.try_lock()
         .context("`cargo xtask long` is running already; --status shows how far it is")?;
@@ -90,8 +91,10 @@ impl Record {
 
     /// Saves an outcome. If the source has changed meanwhile, it counts for neither commit.
     pub(super) fn end(&mut self, outcome: &Outcome, commit: &str) -> Result<()> {
-        let attempt = self.attempts.get_mut(&outcome.name);
-        let attempt = attempt.expect("the part has begun");
+        let attempt = self
+            .attempts
+            .get_mut(&outcome.name)
+            .expect("the part has begun");
 
         attempt.outcome = Some(outcome.clone());
         if attempt.commit != commit {

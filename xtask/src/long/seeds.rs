@@ -75,7 +75,11 @@ pub(super) fn properties(seeds: Seeds) -> Result<()> {
     let mut packages = cargo::packages()?;
     packages.retain(has_random_tests);
     let mut programs = TestProgram::all()?;
-    programs.retain(|program| packages.iter().any(|it| it["name"] == *program.package));
+    programs.retain(|program| {
+        packages
+            .iter()
+            .any(|package| package["name"] == *program.package)
+    });
 
     let factor = seeds.divided_by(200).count;
     let options = Options {

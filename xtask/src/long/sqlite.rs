@@ -11,7 +11,8 @@ use crate::checks::{all_pass, passes};
 use crate::ci::cargo_passes;
 use crate::{cargo, mutants};
 
-/// The differential test spends its time in these. They keep their assertions.
+/// The packages that are optimized, because the differential test spends its time in them. They
+/// keep their assertions.
 const OPTIMIZED: [&str; 3] = [
     "--config=profile.test.package.libsqlite3-sys.opt-level=1",
     "--config=profile.test.package.rusqlite.opt-level=2",
@@ -19,10 +20,11 @@ const OPTIMIZED: [&str; 3] = [
 ];
 const TEST: [&str; 3] = ["test", "--package=raft-sqlite", "--package=raft-node"];
 
-/// Cargo allows only one version of libsqlite3-sys in a program, and these use it too.
+/// Cargo allows only one version of libsqlite3-sys in a binary, and these crates use it too.
 const NEIGHBOURS: [&str; 2] = ["sqlx", "diesel"];
 
-/// With the default number of seeds, replicas get a million statements, and real nodes 3,500.
+/// Runs the differential tests. With the default number of seeds, replicas get a million
+/// statements, and real nodes 3,500.
 pub(super) fn statements(seeds: Seeds) -> Result<()> {
     all_pass([
         differential("differential::replicas", seeds.divided_by(10)),

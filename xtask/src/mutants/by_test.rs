@@ -1,5 +1,5 @@
-//! Checks the mutants that an ordinary test has to find. This compiles the tests a second time, so CI
-//! leaves it to `cargo xtask long`.
+//! Checks the mutants that an ordinary test has to find. This compiles the tests a second time, so
+//! CI leaves it to `cargo xtask long`.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -10,7 +10,7 @@ use super::copy::{self, SWITCH};
 use super::list::{self, Mutant};
 use crate::cargo;
 
-/// Checks each of these mutants that names a test.
+/// Checks that each mutant with a `test` field makes that test fail.
 pub(super) fn check(root: &Path, mutants: &[Mutant]) -> Result<()> {
     let copy = copy::prepare(root, &list::read(root)?)?;
 

@@ -16,17 +16,19 @@ use crate::{cargo, git};
 /// The environment variable that activates mutants.
 pub(crate) const SWITCH: &str = "RAFT_MUTANTS";
 
-/// The end of the names of the programs with mutants. So they have other files than those without.
+/// The suffix of the binaries with mutants, so that they do not overwrite the real binaries.
 const SUFFIX: &str = "-with-mutants";
 
-/// Files of the core whose assertions are off while a mutant is active, so that a test has to find it.
+/// Files of the core whose assertions are off while a mutant is active, so that another check has
+/// to find the mutant.
 const WITHOUT_ASSERTIONS: [&str; 3] = [
     "raft-core/src/invariants.rs",
     "raft-core/src/membership/log.rs",
     "raft-core/src/replication/progress.rs",
 ];
 
-/// Added to each crate: a switch for each of its mutants follows.
+/// The start of the module `mutants`, which is appended to each mutated crate. A switch for each of
+/// the crate's mutants follows it.
 const SWITCHES: &str = r#"
 mod mutants {
     extern crate std;
@@ -48,7 +50,7 @@ mod mutants {
 
 "#;
 
-/// Brings the copy up to date and builds it.
+/// Updates the mutated copy of the source, and builds the simulator and the search in it.
 pub(super) fn build(root: &Path, mutants: &[Mutant]) -> Result<Programs> {
     let target = root.join("target");
     let copy = prepare(root, mutants)?;
@@ -60,15 +62,15 @@ pub(super) fn build(root: &Path, mutants: &[Mutant]) -> Result<Programs> {
     Programs::built_by(command.env("RUSTC_WORKSPACE_WRAPPER", "env"), SUFFIX)
 }
 
-/// Brings the copy up to date, and returns its path.
+/// Updates the mutated copy of the source, and returns its path.
 pub(super) fn prepare(root: &Path, mutants: &[Mutant]) -> Result<PathBuf> {
     let copy = root.join("target/mutants");
     update(root, &copy, mutants)?;
     Ok(copy)
 }
 
-/// Makes `copy` the same as the source, but with the mutants. Files that are the same already keep
-/// their times, so that cargo compiles only what has changed.
+/// Makes `copy` equal to the source, with the mutants injected. Unchanged files keep their
+/// modification times, so that cargo compiles only what has changed.
 fn update(root: &Path, copy: &Path, mutants: &[Mutant]) -> Result<()> {
     let (mut changed, faults) = list::planted(root, mutants)?;
     if !faults.is_empty() {
@@ -91,7 +93,7 @@ fn update(root: &Path, copy: &Path, mutants: &[Mutant]) -> Result<()> {
         text.push_str("use crate::mutants::assert_without_mutants as assert;\n");
     }
 
-    // Both trees share a target directory, so the programs with mutants need other names.
+    // Both trees share a target directory, so the binaries with mutants need other names.
     for package in ["raft-kv/sim", "raft-core/search"] {
         let manifest = text_of(root, &mut changed, &format!("{package}/Cargo.toml"))?;
         *manifest = with_suffix(manifest)?;
@@ -131,7 +133,7 @@ pub(crate) fn copy_source(
     remove_others(copy, copy, &files)
 }
 
-/// The text of a file in the copy, to be changed further.
+/// Returns the text of `file` for editing, after reading it into `changed` if necessary.
 fn text_of<'a>(
     root: &Path,
     changed: &'a mut BTreeMap<String, String>,
@@ -146,7 +148,7 @@ fn text_of<'a>(
     }
 }
 
-/// Adds [`SUFFIX`] to the name of the program in a manifest.
+/// Adds [`SUFFIX`] to the name of the binary in a manifest.
 fn with_suffix(manifest: &str) -> Result<String> {
     let (before, program) = manifest
         .split_once("[[bin]]\nname = \"")
@@ -155,7 +157,7 @@ fn with_suffix(manifest: &str) -> Result<String> {
     Ok(format!("{before}[[bin]]\nname = \"{name}{SUFFIX}\"{after}"))
 }
 
-/// Adds the switches of its mutants to a crate.
+/// Returns the text of a crate's `lib.rs`, with a switch for each mutant that changes the crate.
 fn with_switches(package: &str, front: &str, mutants: &[Mutant]) -> String {
     let mut text = format!("#![allow(warnings)] {front}{SWITCHES}");
     for Mutant { name, .. } in mutants.iter().filter(|mutant| mutant.changes(package)) {
@@ -182,7 +184,7 @@ fn source_files(root: &Path) -> Result<BTreeSet<String>> {
     Ok(files.filter(|file| root.join(file).is_file()).collect())
 }
 
-/// Removes files that are no longer in the source: cargo would still find programs and tests there.
+/// Removes files that are no longer in the source: cargo would still find binaries and tests there.
 fn remove_others(copy: &Path, folder: &Path, files: &BTreeSet<String>) -> Result<()> {
     let failed = || format!("cannot clean up {}", folder.display());
     for entry in fs::read_dir(folder).with_context(failed)? {
@@ -193,7 +195,7 @@ fn remove_others(copy: &Path, folder: &Path, files: &BTreeSet<String>) -> Result
         }
 
         let name = path.strip_prefix(copy).unwrap_or(&path).to_string_lossy();
-        // Cargo writes the lock file again if it has to.
+        // Cargo writes the lock file again if necessary.
         if !files.contains(name.as_ref()) {
             fs::remove_file(&path).with_context(failed)?;
         }

@@ -1,4 +1,4 @@
-//! The list of mutants: reads it, and puts the mutants into the source.
+//! Reads the list of mutants, and injects their bugs into the text of source files.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -10,29 +10,29 @@ use anyhow::{Context, Result, bail};
 use serde::Deserialize;
 use toml::Spanned;
 
-/// Contains the list, one file for each part of the source.
+/// The folder with the list of mutants. It has one file for each area of the product.
 pub(super) const FOLDER: &str = "raft-kv/sim/mutants";
 
-/// A mutant.
+/// A copy of the product with one injected bug, and the checks that must find it.
 pub(super) struct Mutant {
     pub(super) name: String,
-    /// The file of the list that contains it, from the root of the workspace.
+    /// The file of the list that contains the mutant, from the root of the workspace.
     pub(super) listed_in: String,
     pub(super) mistake: String,
     edits: Vec<Edit>,
-    /// The seed with which the simulator finds it.
+    /// The seed with which the simulator finds the mutant.
     pub(super) seed: Option<Spanned<u64>>,
-    /// Whether the simulator needs `--database` for that.
+    /// Whether the simulator needs `--database` to find the mutant.
     pub(super) database: bool,
-    /// The name of the state space search that finds it.
+    /// The name of the state space search that finds the mutant.
     pub(super) search: Option<String>,
     /// Another mutant that has to be active in the search.
     pub(super) besides: Option<String>,
-    /// The arguments of `cargo test` for a test that finds it.
+    /// The arguments of `cargo test` for a test that finds the mutant.
     pub(super) test: Option<String>,
 }
 
-/// A place that a mutant changes.
+/// One replacement of correct code by faulty code in a source file.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Edit {
@@ -41,21 +41,21 @@ struct Edit {
     wrong: String,
 }
 
-/// An entry of the list as it is written.
+/// A mutant as it is written in a TOML file of the list.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Entry {
     /// What the mutant does wrong.
     mistake: String,
-    /// The source file that it changes.
+    /// The source file that the mutant changes.
     file: String,
-    /// The code that it replaces: an expression, or complete statements that declare no variable
-    /// for later code. It must occur exactly once in the file; white space and comments are
-    /// ignored. Several mutants can replace the same code.
+    /// The correct code that the mutant replaces: an expression, or complete statements that
+    /// declare no variable for later code. It must occur exactly once in the file; white space and
+    /// comments are ignored. Several mutants can replace the same code.
     right: String,
-    /// The code that replaces it.
+    /// The faulty code that replaces `right`.
     wrong: String,
-    /// More places that the mutant changes.
+    /// Further edits of the same mutant.
     #[serde(default)]
     also: Vec<Edit>,
     /// The seed with which the simulator finds the mutant.
@@ -65,10 +65,10 @@ struct Entry {
     database: bool,
     /// The name of the search in `raft-core/search/src/staged.rs` that finds the mutant.
     search: Option<String>,
-    /// Another mutant that must be active in the search, because this one does no harm alone.
+    /// Another mutant that must be active in the search, because this mutant does no harm alone.
     besides: Option<String>,
-    /// The arguments of `cargo test` for a test that finds the mutant, if neither the simulator nor a
-    /// search can. The mutant is active only in the test's own process.
+    /// The arguments of `cargo test` for a test that finds the mutant, if neither the simulator nor
+    /// a search can. The mutant is active only in the test's own process.
     test: Option<String>,
 }
 
@@ -103,10 +103,10 @@ impl Mutant {
     }
 }
 
-/// Code that a mutant replaces.
+/// An [`Edit`] whose `right` code has been located in its file.
 struct Patch<'a> {
     mutant: &'a str,
-    /// Where the right code is in its file, in bytes.
+    /// The byte range of the `right` code in its file.
     at: Range<usize>,
     wrong: &'a str,
 }
@@ -154,13 +154,13 @@ pub(crate) fn names(root: &Path) -> Result<BTreeSet<String>> {
     Ok(read(root)?.into_iter().map(|mutant| mutant.name).collect())
 }
 
-/// Returns a line for each mutant that no longer fits the source.
+/// Returns an error message for each mutant that no longer fits the source.
 pub(crate) fn faults(root: &Path) -> Result<Vec<String>> {
     Ok(planted(root, &read(root)?)?.1)
 }
 
-/// Returns the changed files with all mutants in them, each behind its switch, and a line for each mutant
-/// that no longer fits the source.
+/// Returns the changed files with all mutants in them, each behind its switch, and an error message
+/// for each mutant that no longer fits the source.
 pub(super) fn planted(
     root: &Path,
     mutants: &[Mutant],
@@ -197,7 +197,9 @@ pub(super) fn planted(
         }
 
         match with_switches(&text, places) {
-            Ok(text) => drop(files.insert(file.to_owned(), text)),
+            Ok(text) => {
+                files.insert(file.to_owned(), text);
+            }
             Err(fault) => faults.push(format!("{FOLDER}: {file}: {fault}")),
         }
     }
@@ -205,7 +207,7 @@ pub(super) fn planted(
     Ok((files, faults))
 }
 
-/// Replaces the code at each place by a choice between the wrong code and the right one.
+/// Replaces the code of each patch by a choice between the wrong code and the right one.
 fn with_switches(text: &str, mut places: Vec<Patch<'_>>) -> Result<String, String> {
     places.sort_by_key(|place| (place.at.start, place.at.end));
 
@@ -282,8 +284,8 @@ impl Code {
         code
     }
 
-    /// Finds code that must occur exactly once. Returns its place in the source, or how often it
-    /// occurs.
+    /// Finds code that must occur exactly once. Returns its byte range in the source, or how often
+    /// it occurs.
     fn find(&self, wanted: &str) -> Result<Range<usize>, usize> {
         let wanted = Self::of(wanted).text;
         let mut found = self.text.match_indices(&wanted);
@@ -314,7 +316,7 @@ pub(super) fn write_seeds(root: &Path, seeds: &BTreeMap<&str, u64>) -> Result<()
             ))
         })
         .collect();
-    // From the end of each file on, so that a new seed does not move the places of the others.
+    // Edit each file from its end, so that a new seed does not shift the offsets of the others.
     changed.sort_by_key(|(_, old, _)| Reverse(old.span().start));
 
     for (mutant, old, new) in changed {

@@ -1,7 +1,8 @@
 //! `cargo xtask mutants`: checks that the tests find the mutants in `raft-kv/sim/mutants/`.
 //!
-//! A copy of the source contains all mutants, each behind a switch. For each mutant, the simulator, the
-//! state space search or a test runs in a process of its own, with only this mutant active.
+//! A mutant is a copy of the product with one injected bug. To save builds, one copy of the source
+//! contains all of these bugs, each behind a switch. For each mutant, the simulator, the state
+//! space search or a test runs in a process of its own, with only that switch on.
 
 mod by_test;
 mod copy;
@@ -23,17 +24,18 @@ use crate::sim::Programs;
 pub(crate) use self::copy::{SWITCH, copy_source};
 pub(crate) use self::list::{faults, names};
 
-/// How many other seeds to try if the one in the list no longer finds a mutant, and how many variants
-/// of that one.
+/// How many other seeds, and how many variants of the listed seed, to try if the listed seed no
+/// longer finds its mutant.
 const SEEDS: u64 = 500;
 
-/// In the simulator, seeds that differ by a multiple of this have the same setup and faults.
+/// In the simulator, seeds that differ by a multiple of this step have the same setup and faults.
 const VARIANT: u64 = 1_000_000_000;
 
 /// Run the mutation tests: check that the tests find every mutant
 ///
-/// raft-kv/sim/mutants/ lists the mutants. The simulator runs each with the seed in the list, or with
-/// other seeds if that one no longer finds the mutant.
+/// A mutant is a copy of the product with one injected bug; raft-kv/sim/mutants/ lists them. The
+/// simulator runs each mutant with its listed seed, or with other seeds if that seed no longer
+/// finds it.
 #[derive(Args)]
 pub struct Arguments {
     /// Mutants to check [default: all]
@@ -70,13 +72,13 @@ pub fn run(arguments: &Arguments) -> Result<()> {
     by_test::check(&root, &mutants)
 }
 
-/// Checks the mutants that CI leaves out.
+/// Checks the mutants that an ordinary test has to find. CI leaves them to `cargo xtask long`.
 pub(crate) fn long() -> Result<()> {
     let root = cargo::workspace_root();
     by_test::check(&root, &list::read(&root)?)
 }
 
-/// Builds the programs with all mutants. None is active unless the environment names it.
+/// Builds the simulator and the search with all mutants. None is active unless [`SWITCH`] names it.
 pub(crate) fn programs() -> Result<Programs> {
     let root = cargo::workspace_root();
     copy::build(&root, &list::read(&root)?)
@@ -143,7 +145,7 @@ fn check(root: &Path, programs: &Programs, mutants: &[Mutant], write: bool) -> R
         list::write_seeds(root, &seeds)?;
     } else if !seeds.is_empty() {
         println!(
-            "these mutants have other seeds now; `cargo xtask mutants --write` updates the list:"
+            "other seeds find these mutants now; `cargo xtask mutants --write` updates the list:"
         );
     }
     for (name, seed) in &seeds {
@@ -157,8 +159,9 @@ fn check(root: &Path, programs: &Programs, mutants: &[Mutant], write: bool) -> R
     Ok(())
 }
 
-/// Looks for a mutant in each way that the list names. Returns a seed that finds the mutant if the one in
-/// the list does not. With `write`, the seed in the list must pass without the mutant too.
+/// Runs the search and the seed that the list names for a mutant. Returns another seed that finds
+/// the mutant if the listed seed does not. With `write`, the listed seed must also pass without the
+/// mutant.
 fn find(programs: &Programs, mutant: &Mutant, write: bool) -> Result<Option<u64>> {
     if let Some(search) = &mutant.search {
         let why = search_with(programs, mutant, search)?;
@@ -170,8 +173,9 @@ fn find(programs: &Programs, mutant: &Mutant, write: bool) -> Result<Option<u64>
     };
     let known = *known.get_ref();
 
-    // Any change of the code can make a seed miss its mutant, while another one finds it. For a rare
-    // mutant, a variant of the old seed is about ten times as likely to do so as any other seed.
+    // Any change of the code can make a seed miss its mutant, while another one finds it. For a
+    // rare mutant, a variant of the old seed is about ten times as likely to find it as any other
+    // seed.
     let others = (1..=SEEDS).flat_map(|nth| [nth, known % VARIANT + nth * VARIANT]);
     for seed in std::iter::once(known).chain(others) {
         if let Some(why) = simulate_with(programs, mutant, &mutant.name, seed)? {
@@ -192,7 +196,7 @@ fn find(programs: &Programs, mutant: &Mutant, write: bool) -> Result<Option<u64>
     )
 }
 
-/// Runs a state space search with a mutant, and returns what the search found.
+/// Runs a state space search with a mutant, and returns the violation that the search found.
 fn search_with(programs: &Programs, mutant: &Mutant, search: &str) -> Result<String> {
     let run = |active: &str| {
         let mut command = Command::new(&programs.search);
@@ -201,7 +205,7 @@ fn search_with(programs: &Programs, mutant: &Mutant, search: &str) -> Result<Str
     };
 
     let mut active = mutant.name.clone();
-    // Only both mutants together may break a property.
+    // The other mutant alone must not break a property.
     if let Some(other) = &mutant.besides {
         let found = run(other)?;
         ensure!(found.is_none(), "the search `{search}` finds {other} alone");
@@ -217,8 +221,8 @@ fn search_with(programs: &Programs, mutant: &Mutant, search: &str) -> Result<Str
     })
 }
 
-/// Simulates a cluster of the kind that a mutant needs, and returns what the simulator found. `active`
-/// is the name of that mutant, or empty.
+/// Simulates the kind of cluster that `mutant` needs, and returns the violation that the simulator
+/// found. `active` is the name of the mutant, or empty for a run without it.
 fn simulate_with(
     programs: &Programs,
     mutant: &Mutant,
@@ -233,8 +237,8 @@ fn simulate_with(
     found_by(command.env(SWITCH, active), " violates ")
 }
 
-/// Runs a program that ends with status 1 when it finds something, and returns what the first line
-/// with `mark` says after it.
+/// Runs the simulator or the search, which exit with status 1 after a violation. Returns the text
+/// after the first `mark` in the output, or `None` if the run passed.
 fn found_by(command: &mut Command, mark: &str) -> Result<Option<String>> {
     let output = command.output().context("cannot run the test")?;
     let printed = String::from_utf8_lossy(&output.stdout);

@@ -57,7 +57,7 @@ pub(super) fn create(release: &Release, revision: u32) -> Result<PathBuf> {
     Ok(package)
 }
 
-/// Adds the programs, their manual pages and their completions.
+/// Adds the binaries, their manual pages and their completions.
 fn add_programs(release: &Release, root: &Root) -> Result<()> {
     let programs = &release.programs;
     for program in [&programs.server, &programs.client] {
@@ -189,7 +189,7 @@ fn maintainer() -> Result<String> {
         .to_owned())
 }
 
-/// The packages with the libraries of the programs, and the oldest versions that work.
+/// The packages with the libraries of the binaries, and the oldest versions that work.
 fn libraries(release: &Release) -> Result<String> {
     // The tool reads this file, and needs no more of it.
     let folder = tempfile::tempdir()?;
@@ -205,8 +205,8 @@ fn libraries(release: &Release) -> Result<String> {
         .arg("-O")
         .args(programs.map(|program| format!("-e{}", program.display())));
 
-    let depends = output(command.current_dir(folder.path()))?;
-    let depends = depends.trim_end().strip_prefix("shlibs:Depends=");
+    let printed = output(command.current_dir(folder.path()))?;
+    let depends = printed.trim_end().strip_prefix("shlibs:Depends=");
     Ok(depends
         .context("dpkg-shlibdeps names no packages")?
         .to_owned())

@@ -1,6 +1,6 @@
 //! The container image, in the layout of the Open Container Initiative.
 //!
-//! It has the two programs and the libraries that they need, and no shell.
+//! It has the two binaries and the libraries that they need, and no shell.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -170,7 +170,7 @@ fn tar(
     output(&mut tar).map(drop)
 }
 
-/// The files of the libraries that a program loads, and of the loader.
+/// The files of the libraries that a binary loads, and of the loader.
 fn libraries(program: &Path) -> Result<BTreeSet<String>> {
     let list = output(Command::new("ldd").arg(program))?;
     // A line is `NAME => PATH (ADDRESS)`, or `PATH (ADDRESS)` for the loader.

@@ -1,4 +1,4 @@
-//! The licences of the libraries that the programs contain. They demand that every copy has them.
+//! The licences of the libraries that the binaries contain. They demand that every copy has them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;

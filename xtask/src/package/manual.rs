@@ -1,4 +1,4 @@
-//! Manual pages and completions. The programs create them.
+//! Manual pages and completions. The binaries create them.
 
 use std::fs;
 use std::path::PathBuf;
@@ -8,8 +8,8 @@ use anyhow::{Context, Result};
 
 use super::{Release, output};
 
-/// The completions of a program: the shell, the name of the file before and after the program's
-/// name, and the directory in which the shell looks for it.
+/// The completions of a binary: the shell, the name of the file before and after the binary's name,
+/// and the directory in which the shell looks for it.
 pub(super) const COMPLETIONS: [(&str, &str, &str, &str); 3] = [
     ("bash", "", "", "usr/share/bash-completion/completions"),
     ("zsh", "_", "", "usr/share/zsh/vendor-completions"),

@@ -50,15 +50,15 @@ enum What {
     All,
 }
 
-/// What all packages have in common.
+/// The binaries and the metadata that all packages share.
 struct Release {
-    /// The programs, without symbols.
+    /// The binaries, without symbols.
     programs: Binaries,
     /// The version, such as `0.1.0`.
     version: String,
-    /// The licences of the libraries in the programs.
+    /// The licences of the libraries in the binaries.
     licences: String,
-    /// The time of everything, in seconds since 1970.
+    /// The timestamp of all files, in seconds since 1970.
     epoch: String,
     /// The results are written here.
     folder: PathBuf,
@@ -147,7 +147,7 @@ fn architecture() -> Result<&'static str> {
 
 fn version() -> Result<String> {
     let packages = cargo::packages()?;
-    let server = packages.iter().find(|it| it["name"] == "raft-kv");
+    let server = packages.iter().find(|package| package["name"] == "raft-kv");
     let version = server.and_then(|server| server["version"].as_str());
     Ok(version.context("the workspace has no raft-kv")?.to_owned())
 }

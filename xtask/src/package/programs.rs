@@ -1,4 +1,4 @@
-//! The programs in a package.
+//! Strips the binaries for a package.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -9,7 +9,7 @@ use anyhow::{Context, Result};
 use super::output;
 use crate::cargo::Binaries;
 
-/// Copies the programs to a directory, without symbols.
+/// Copies the binaries to a directory, without symbols.
 pub(super) fn strip(built: &Binaries, folder: &Path) -> Result<Binaries> {
     fs::create_dir_all(folder).with_context(|| format!("cannot make {}", folder.display()))?;
     let strip = |program: &PathBuf| -> Result<PathBuf> {

@@ -51,7 +51,7 @@ pub struct Arguments {
     old_image: Option<String>,
 }
 
-/// Makes the run of the long checks.
+/// Runs all scenarios for `cargo xtask long`.
 pub(crate) fn long() -> Result<()> {
     run(&Arguments::default())
 }

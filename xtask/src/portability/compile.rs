@@ -16,7 +16,7 @@ const WITHOUT_SQLITE: [(&str, &str); 2] = [
     ("SQLITE3_LIB_DIR", "/not/linked"),
 ];
 
-/// Lints all libraries and programs, with all features.
+/// Lints all libraries and binaries, with all features.
 pub(super) fn workspace(target: &str) -> Result<()> {
     if !needs::has_target(&format!("the check for {target}"), target) {
         return Ok(());

@@ -32,13 +32,13 @@ const SLOW: [&str; 15] = [
     "the_peak_does_not_grow",
 ];
 
-/// Tests that need other programs, or the right to mount.
+/// Tests that need other programs, or the permission to mount.
 const NEED_TOOLS: [&str; 2] = ["full_disk::", "strace::"];
 
 /// Tests that reuse the name of an open file. Windows allows that, but Wine 8 does not.
 const NEED_REAL_WINDOWS: [&str; 1] = ["the_operating_system_frees_the_name_of_an_open_file"];
 
-/// Tests that start their own program again. Linux cannot start it without qemu.
+/// Tests that start their own binary again. Linux cannot start it without qemu.
 const START_THEMSELVES: [&str; 1] = ["a_second_process_is_refused"];
 
 pub(super) fn under_wine() -> Result<()> {

@@ -1,6 +1,6 @@
-//! `cargo xtask portability`: checks other systems and processors, from Linux.
+//! `cargo xtask portability`: checks other systems and CPU architectures, from Linux.
 //!
-//! Some parts only compile (`compile.rs`). The others run programs under Wine (`wine.rs`) or qemu
+//! Some parts only compile (`compile.rs`). The others run binaries under Wine (`wine.rs`) or qemu
 //! (`leaves.rs`). All of them use a target directory of their own.
 
 mod compile;

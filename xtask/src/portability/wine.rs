@@ -1,4 +1,4 @@
-//! Runs programs for Windows under Wine.
+//! Runs binaries for Windows under Wine.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -25,7 +25,7 @@ impl Wine {
             prefix: target_dir().join("wine"),
         };
 
-        // Each Rust program needs this library.
+        // Each Rust binary needs this library.
         let library = wine
             .prefix
             .join("drive_c/windows/system32/bcryptprimitives.dll");

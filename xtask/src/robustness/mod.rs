@@ -42,7 +42,7 @@ pub struct Arguments {
     programs: Option<PathBuf>,
 }
 
-/// Makes the runs of the long checks.
+/// Runs the validation for `cargo xtask long`.
 pub(crate) fn long(seed: u64, runs: u64) -> Result<()> {
     run(&Arguments {
         runs: runs.try_into()?,
@@ -54,7 +54,7 @@ pub(crate) fn long(seed: u64, runs: u64) -> Result<()> {
     })
 }
 
-/// Makes the runs, and prints the result of each.
+/// Runs the validation for each seed, and prints each result.
 ///
 /// # Errors
 /// If a run fails, the runs prove too little, or a program is missing.

@@ -1,7 +1,8 @@
 //! Decides from the metrics of a node whether it raises a false alarm.
 //!
-//! The alarms are those of `docs/alerts.yml`. Not judged are those about elections, latencies and
-//! use of limits, which the faults and a busy machine make true, and those that need days.
+//! The alarms are those of `docs/alerts.yml`. This check leaves out the alarms about elections,
+//! latencies and use of limits, which faults and a busy machine rightly raise, and the alarms that
+//! need days.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -9,14 +10,14 @@ use std::path::Path;
 use anyhow::{Result, ensure};
 use xtask_http::Http;
 
-/// No event of a run gives a reason for these.
+/// The alarms that no event of a run justifies.
 const ALWAYS_FALSE: [&str; 3] = [
     "raft_kv_diverged_members",
     "raft_kv_budget_shortages_total",
     r#"raft_kv_task_failures_total{task="files"}"#,
 ];
 
-/// Only damage to the node's own files gives a reason for these.
+/// The alarms that only corruption of the node's own files justifies.
 const ABOUT_DAMAGE: [&str; 8] = [
     "raft_kv_repaired",
     "raft_kv_repairs_total",
@@ -28,10 +29,10 @@ const ABOUT_DAMAGE: [&str; 8] = [
     r#"raft_kv_task_failures_total{task="state"}"#,
 ];
 
-/// Only mixed releases, or damage to the node's own state, give a reason for this.
+/// The alarm that only mixed releases, or corruption of the node's own state, justify.
 pub(super) const NOT_COMPARABLE: &str = "raft_kv_state_not_comparable";
 
-/// An event or a busy machine may give a reason for these, but they must end again.
+/// The alarms that an event or a busy machine may raise, but that must clear again.
 const TEMPORARY: [&str; 4] = [
     NOT_COMPARABLE,
     "raft_kv_certificates_failed",
@@ -42,7 +43,7 @@ const TEMPORARY: [&str; 4] = [
 /// The metrics of a node that are whole numbers, by name with labels.
 pub(super) struct Metrics(BTreeMap<String, u64>);
 
-/// What the run has done to the files of a process.
+/// Whether the run has corrupted the files of a process, and whether they are repaired.
 pub(super) enum Damage {
     None,
     Unrepaired,
@@ -97,7 +98,7 @@ impl Metrics {
         TEMPORARY.iter().try_for_each(|name| self.ensure_zero(name))
     }
 
-    /// Fails if there is an alarm that neither `damage` nor `releases` explains.
+    /// Fails if there is an alarm that neither the injected corruption nor mixed releases explain.
     pub(super) fn check_alarms(&self, damage: &Damage, releases: Releases) -> Result<()> {
         for name in ALWAYS_FALSE {
             self.ensure_zero(name)?;
@@ -130,7 +131,7 @@ mod tests {
     use super::Releases::{Equal, Mixed};
     use super::*;
 
-    /// All alarms are 0, except in this line.
+    /// Returns metrics in which all alarms are 0, except the one in `line`.
     fn metrics(line: &str) -> Metrics {
         let names = [&ALWAYS_FALSE[..], &ABOUT_DAMAGE, &TEMPORARY].concat();
         Metrics::parse(&format!("{} 0\n{line}", names.join(" 0\n")))

@@ -1,4 +1,4 @@
-//! Counts what has happened, because a run that has not reached its cases proves nothing.
+//! Coverage counters of a soak test. A run that has not reached its cases proves nothing.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -7,7 +7,7 @@ use anyhow::{Result, ensure};
 
 use super::lock;
 
-/// Counts by name. Clones share them.
+/// How often each named case has occurred. Clones share the counters.
 #[derive(Clone, Default)]
 pub(super) struct Cases(Arc<Mutex<BTreeMap<String, u64>>>);
 

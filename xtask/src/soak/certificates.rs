@@ -1,4 +1,4 @@
-//! The certificates of a run. Each renewal also makes one of the three steps of a change of the CA.
+//! The certificates of a run. Each renewal also makes one of the three steps of a CA rotation.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -38,7 +38,7 @@ impl Certificates {
         self.folder.join(format!("node-{id}"))
     }
 
-    /// Replaces all certificates. Nodes and clients must have loaded the last ones.
+    /// Replaces all certificates. Nodes and clients must have loaded the previous certificates.
     pub(super) fn renew(&mut self) -> Result<()> {
         let authority = |number: u32| self.folder.join(format!("authority-{number}"));
         let next = authority(self.renewals / 3);
@@ -65,7 +65,8 @@ impl Certificates {
         self.issue()
     }
 
-    /// This also copies the trusted CAs into each directory.
+    /// Issues the certificates of all nodes and users, and copies the trusted CAs into each
+    /// directory.
     fn issue(&self) -> Result<()> {
         for id in IDS {
             self.run(&self.folder, &["node", &id.to_string()])?;

@@ -27,7 +27,7 @@ struct Point {
     amount: f64,
 }
 
-/// `caption` is one line of plain text.
+/// Writes the chart to `file`. `caption` is one line of plain text.
 pub(super) fn save(file: &Path, samples: &[Sample], caption: &str) -> Result<()> {
     fs::write(file, draw(samples, caption))
         .with_context(|| format!("cannot write {}", file.display()))
@@ -97,10 +97,13 @@ fn panel(samples: &[Sample], resource: &Resource) -> String {
 }
 
 fn line(samples: &[Sample], node: u8, resource: &Resource) -> Vec<Point> {
-    let own: Vec<&Sample> = samples.iter().filter(|it| it.node == node).collect();
+    let own: Vec<&Sample> = samples
+        .iter()
+        .filter(|sample| sample.node == node)
+        .collect();
     let mean = |group: &[&Sample]| {
         let count = group.len() as f64;
-        let amounts = group.iter().map(|it| (resource.amount)(&it.usage));
+        let amounts = group.iter().map(|sample| (resource.amount)(&sample.usage));
         Point {
             minute: group.iter().copied().map(minute).sum::<f64>() / count,
             amount: amounts.sum::<f64>() / count,

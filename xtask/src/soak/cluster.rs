@@ -1,4 +1,4 @@
-//! Three monitored nodes with TLS, at a distance from each other.
+//! The cluster of a soak test: three monitored nodes with TLS, and 30 ms RTT between them.
 //!
 //! A restart hides a leak of memory, and a replacement hides one of disk space. So while growth is
 //! measured, one node keeps its process, and a second one keeps its directory.
@@ -32,21 +32,21 @@ const ROUND_TRIP: Duration = Duration::from_millis(30);
 /// How long `raft-cli` may try a command, on a busy machine.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Dropping it kills the nodes.
+/// The nodes of a soak test, with their monitor and certificates. Dropping it kills the nodes.
 pub(crate) struct Cluster {
-    /// Comes first, so that it stops before the nodes do.
+    /// The first field, so that the monitor is dropped before the nodes.
     pub(super) monitor: Monitor,
     pub(crate) local: LocalCluster,
-    /// The server is for the next start of a node.
+    /// The binaries to run. A change of the server takes effect at the next start of a node.
     pub(crate) binaries: Binaries,
     /// Further arguments for the next start of a node.
     pub(super) arguments: Vec<String>,
     pub(crate) certificates: Certificates,
     pub(super) cases: Cases,
     pub(crate) folder: PathBuf,
-    /// One for each of [`IDS`].
+    /// A port for each of [`IDS`].
     pub(super) ports: Vec<u16>,
-    /// For a node outside of the cluster, such as a restored one.
+    /// The port for a node outside of the cluster, such as a restored node.
     pub(super) spare_port: u16,
     pub(super) random: Rng,
     pub(super) begun: Instant,
@@ -182,7 +182,7 @@ impl Cluster {
         self.check_logs()
     }
 
-    /// Lets the members compare their whole states.
+    /// Runs a divergence check of the members' whole states.
     fn compare_members(&self) -> Result<()> {
         let check = wait_until("all members to be compared", || {
             let check = self.client("admin").json(&["check"])?;
@@ -204,7 +204,7 @@ impl Cluster {
         })
     }
 
-    /// Replaces all certificates, and waits until the nodes have noticed that by themselves.
+    /// Replaces all certificates, and waits until the nodes have reloaded them by themselves.
     pub(super) fn renew_certificates(&mut self) -> Result<()> {
         const EXPIRY: &str = "raft_kv_certificate_expiry_seconds";
         self.announce("renew the certificates");

@@ -1,4 +1,4 @@
-//! Damages the files of one node, and waits for their repair.
+//! Corrupts the files of one node, and waits for their repair.
 
 use std::fs::{self, File};
 use std::io::{self, ErrorKind};
@@ -22,7 +22,7 @@ const METRICS_AGE_MAX: Duration = Duration::from_millis(1100);
 pub(super) struct FileKind {
     /// Its label in `raft_kv_repairs_total`.
     pub(super) label: &'static str,
-    /// Whether a file with this name is one. Unfinished files are none.
+    /// Whether a file with this name is of this kind. Unfinished files are not.
     pub(super) has_name: fn(&str) -> bool,
 }
 
@@ -44,16 +44,16 @@ pub(super) const MEMBERS: FileKind = FileKind {
 };
 
 impl FileKind {
-    /// The case that counts its repairs.
+    /// The name of the coverage counter for the repairs of this kind of file.
     pub(super) fn case(self) -> String {
         format!("{} files repaired", self.label)
     }
 }
 
 impl Cluster {
-    /// Damages each file of a kind, while the node runs or while it is stopped.
+    /// Corrupts each file of a kind, while the node runs or while it is stopped.
     ///
-    /// The damage may hit unused bytes, or a file that the node is about to remove. So only the
+    /// The corruption may hit unused bytes, or a file that the node is about to remove. So only the
     /// count of repairs at the end shows whether a run has reached this case.
     pub(super) fn damage(&mut self, id: u8, kind: FileKind) -> Result<()> {
         let stops = id != NEVER_STOPPED && self.random.bool();
@@ -65,7 +65,7 @@ impl Cluster {
 
         let repairs = format!("raft_kv_repairs_total{{kind=\"{}\"}}", kind.label);
         let repairs_before = if stops {
-            // After a kill, damage to the last write would look like an interrupted write.
+            // After a kill, a corrupt last write would look like an interrupted write.
             self.stop(id)?;
             0
         } else {
@@ -84,7 +84,8 @@ impl Cluster {
         Ok(())
     }
 
-    /// Lets a node check and repair its files. After that, an alarm about damage is false again.
+    /// Lets a node scrub and repair its files. After that, an alarm about corruption is false
+    /// again.
     pub(super) fn wait_repaired(&self, id: u8) -> Result<()> {
         wait_until(&format!("n{id} to repair its files"), || {
             self.admin(&format!("check --files --node {id}"))
@@ -105,7 +106,8 @@ impl Cluster {
 }
 
 pub(super) fn corrupt_files(folder: &Path, kind: FileKind, random: &mut Rng) -> io::Result<()> {
-    // The number of files depends on timing, and must not change later events.
+    // Use a separate generator, because the number of files depends on timing, and must not change
+    // later events.
     let mut random = random.fork();
 
     for entry in fs::read_dir(folder)? {
@@ -115,7 +117,7 @@ pub(super) fn corrupt_files(folder: &Path, kind: FileKind, random: &mut Rng) -> 
         }
 
         match corrupt_file(&entry.path(), &mut random) {
-            // The node has just removed it.
+            // The node has just removed the file.
             Err(error) if error.kind() == ErrorKind::NotFound => {}
             outcome => outcome?,
         }

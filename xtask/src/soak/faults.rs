@@ -9,7 +9,8 @@ use super::logs::{SNAPSHOT_INSTALLED, SNAPSHOT_TAKEN};
 use super::wait_until;
 use crate::abort;
 
-/// Unlike a new member, an old one has a state to replace, and clients that use it.
+/// Counts the snapshots that existing members have installed. Unlike a new member, they have a
+/// state to replace, and clients that use it.
 pub(super) const INSTALLED: &str = "snapshots installed on old members";
 
 impl Cluster {
@@ -33,7 +34,7 @@ impl Cluster {
         self.local.isolate(id)?;
         self.outage()?;
 
-        // Otherwise, the messages of that time arrive late.
+        // Sometimes break the connections. Otherwise, the messages from the partition arrive late.
         if self.random.bool() {
             self.local.network().break_connections(id);
         }
@@ -82,7 +83,8 @@ impl Cluster {
         self.wait_healthy()
     }
 
-    /// Most outages last for about an election. Some last so long that the node needs a snapshot.
+    /// Waits for the duration of an outage. Most last for about an election, and some last so long
+    /// that the node needs a snapshot.
     fn outage(&mut self) -> Result<()> {
         let is_long = self.random.u8(..8) == 0;
         let millis = if is_long { 15_000..25_000 } else { 0..4_000 };

@@ -14,7 +14,7 @@ use xtask_process::usage;
 use super::cluster::{NEVER_REPLACED, NEVER_STOPPED};
 use super::damage::DATA_FILES;
 
-/// With fewer samples in a third, its level would be an accident.
+/// The minimum number of samples in a third of a run. With fewer, its level would be random.
 const SAMPLES_MIN: usize = 10;
 
 /// By how much the level of allocated memory may rise.
@@ -30,7 +30,7 @@ const WAL_BYTES_USUAL: u64 = 10 << 20;
 /// for many minutes each. Of the largest data file, only what exceeds this size is judged.
 const DATA_FILE_BYTES_USUAL: u64 = 8 << 20;
 
-/// What a node uses at one moment.
+/// The resource usage of a node at one moment.
 #[derive(Clone, Copy)]
 pub(super) struct Usage {
     memory_kib: u64,
@@ -87,7 +87,7 @@ pub(super) const RESOURCES: [Resource; 4] = [
 ];
 
 impl Usage {
-    /// Fails if the process has ended.
+    /// Measures a running node. Fails if its process has ended.
     pub(super) fn measure(pid: u32, data_dir: &Path) -> io::Result<Usage> {
         Ok(Usage {
             memory_kib: usage::anonymous_kib(pid)?,
@@ -113,7 +113,7 @@ fn largest_data_file_bytes(data_dir: &Path) -> u64 {
     sizes.max().unwrap_or(0)
 }
 
-/// Leaves out the files that the node removes meanwhile.
+/// The total size of a folder, without the files that the node removes meanwhile.
 fn bytes_in(folder: &Path) -> u64 {
     let entries = fs::read_dir(folder).into_iter().flatten().flatten();
     let sizes = entries.map(|entry| match entry.metadata() {
@@ -148,7 +148,7 @@ pub(super) fn judge(samples: &[Sample]) -> Result<()> {
     verdict
 }
 
-/// Like [`judge`], for the bytes that a program has allocated and not freed.
+/// Like [`judge`], for the bytes that the application has allocated and not freed.
 pub(super) fn judge_heap(bytes: &[u64]) -> Result<()> {
     let name = format!("Heap in KiB of n{NEVER_STOPPED}");
     let amounts = bytes.iter().map(|bytes| *bytes as f64 / 1024.0);
@@ -229,7 +229,7 @@ mod tests {
         verdict(|_, _| {}).unwrap();
     }
 
-    /// Seed 332269980 had such a file during most of its last third.
+    /// Seed 332269980 had a large data file from a repair during most of its last third.
     #[test]
     fn the_data_file_of_one_repair_is_no_growth() {
         fn add_files(sample: &mut Sample, count: u64, mib: u64) {
@@ -237,9 +237,9 @@ mod tests {
             sample.usage.largest_data_file_bytes = (count.min(1) * mib) << 20;
         }
 
-        verdict(|it, minute| add_files(it, minute / 40, 7)).unwrap();
-        assert_fails("Disk", |it, minute| add_files(it, minute / 20, 7));
-        assert_fails("Disk", |it, minute| add_files(it, 1, minute / 2));
+        verdict(|sample, minute| add_files(sample, minute / 40, 7)).unwrap();
+        assert_fails("Disk", |sample, minute| add_files(sample, minute / 20, 7));
+        assert_fails("Disk", |sample, minute| add_files(sample, 1, minute / 2));
     }
 
     #[test]
@@ -253,12 +253,18 @@ mod tests {
 
     #[test]
     fn a_slow_leak_of_each_resource_is_found() {
-        assert_fails("Memory", |it, minute| it.usage.memory_kib += minute * 300);
-        assert_fails("Disk", |it, minute| it.usage.disk_bytes += minute << 19);
-        assert_fails("descriptors", |it, minute| {
-            it.usage.descriptors += minute / 3;
+        assert_fails("Memory", |sample, minute| {
+            sample.usage.memory_kib += minute * 300
         });
-        assert_fails("Threads", |it, minute| it.usage.threads += minute / 6);
+        assert_fails("Disk", |sample, minute| {
+            sample.usage.disk_bytes += minute << 19
+        });
+        assert_fails("descriptors", |sample, minute| {
+            sample.usage.descriptors += minute / 3;
+        });
+        assert_fails("Threads", |sample, minute| {
+            sample.usage.threads += minute / 6
+        });
     }
 
     #[test]
@@ -271,17 +277,19 @@ mod tests {
 
     #[test]
     fn files_that_kills_leave_behind_are_found() {
-        assert_fails("Disk in MiB of n2", |it, minute| {
-            if it.node == NEVER_REPLACED {
-                it.pid = minute as u32;
-                it.usage.disk_bytes += minute << 19;
+        assert_fails("Disk in MiB of n2", |sample, minute| {
+            if sample.node == NEVER_REPLACED {
+                sample.pid = minute as u32;
+                sample.usage.disk_bytes += minute << 19;
             }
         });
     }
 
     #[test]
     fn samples_that_could_hide_a_leak_are_refused() {
-        assert_fails("restart", |it, minute| it.pid = minute as u32 / 30);
-        assert_fails("too few", |it, minute| it.node += minute as u8 / 5 * 2);
+        assert_fails("restart", |sample, minute| sample.pid = minute as u32 / 30);
+        assert_fails("too few", |sample, minute| {
+            sample.node += minute as u8 / 5 * 2
+        });
     }
 }

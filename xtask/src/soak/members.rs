@@ -1,4 +1,4 @@
-//! Replaces members, in each way that operators have.
+//! Replaces members, in each of the ways that an operator can.
 
 use anyhow::{Result, ensure};
 use serde_json::Value;
@@ -21,8 +21,10 @@ impl Cluster {
     pub(super) fn replace(&mut self, old: u8, way: Replacement) -> Result<u8> {
         self.announce(&format!("replace n{old}: {way:?}"));
         let members = self.local.ids();
-        let unused = IDS.into_iter().find(|id| !members.contains(id));
-        let unused = unused.expect("there are more ids than members");
+        let unused = IDS
+            .into_iter()
+            .find(|id| !members.contains(id))
+            .expect("there are more ids than members");
 
         let new = match way {
             Replacement::EmptyDisk => {
@@ -59,7 +61,7 @@ impl Cluster {
     fn join(&mut self, id: u8, option: &str) -> Result<()> {
         self.local.insert(id)?;
         self.start(id)?;
-        // A node that replaces a member must answer already.
+        // A node that replaces a member must already respond.
         self.metrics(id)?;
 
         let address = self.local.endpoint(id);

@@ -1,12 +1,13 @@
-//! `cargo xtask soak`: a cluster of real processes grows old, with the events of a year in an hour.
+//! `cargo xtask soak`: the soak test puts a cluster of real processes through a year's worth of
+//! incidents in an hour.
 //!
-//! `store` has the clients and the schedule for the key-value store. The other modules know no keys:
-//! `cluster` runs the nodes, `faults`, `damage` and `members` are what happens to them, and
-//! `monitor` watches their `alarms` and their `growth`.
+//! `store` has the clients and the schedule for the key-value store. The other modules know no
+//! keys: `cluster` runs the nodes; `faults`, `corruption` and `member_replacement` inject the
+//! incidents; and `monitor` watches the `alarms` and the `resource_growth` of the nodes.
 //!
-//! `programs` is the shorter form for a `State` and for SQLite.
+//! `app` has the shorter soak tests of an application with a `State` or with SQLite.
 //!
-//! The first failure of any thread ends the run, and its files stay.
+//! The first failure of any thread ends the run, and its files are kept.
 
 mod alarms;
 mod cases;
@@ -54,7 +55,7 @@ pub struct Arguments {
     chart: Option<PathBuf>,
 }
 
-/// Makes the run of the long checks.
+/// Runs the soak test for `cargo xtask long`.
 pub(crate) fn long(seed: u64) -> Result<()> {
     run(&Arguments {
         minutes: DEFAULT_MINUTES,
@@ -64,19 +65,19 @@ pub(crate) fn long(seed: u64) -> Result<()> {
     })
 }
 
-/// Makes a run, and prints its events and results.
+/// Runs the soak test, and prints its events and results.
 ///
 /// # Errors
 /// If a guarantee is broken, the run proves too little, or a program is missing.
 pub fn run(arguments: &Arguments) -> Result<()> {
     if let Some(file) = &arguments.chart {
-        // A wrong path must not waste a run.
+        // Write the chart now, so that a wrong path fails before the run and not after it.
         chart::save(file, &[], "The first round has not ended.")?;
     }
 
     let binaries = match &arguments.programs {
         Some(folder) => Binaries::in_folder(folder)?,
-        // Another build may replace the programs during the run.
+        // Another build may replace the binaries during the run.
         None => {
             let built = Binaries::build_shipped(true)?;
             built.kept_in(&built.server.with_file_name("soak"))?

@@ -22,11 +22,11 @@ use crate::local::Journal;
 const INTERVAL: Duration = Duration::from_secs(2);
 
 const CHECKS: &str = "checks of alarms";
-/// Counts the requests that nodes have answered after they had said that they were ready.
+/// Counts the requests that nodes have served after they had reported readiness.
 pub(super) const READY_CHECKS: &str = "checks of readiness";
 
-/// A fault can begin just after a node has said that it is ready. Within this number of requests,
-/// the node must notice it.
+/// How many requests in a row may fail at a ready node. A fault can begin just after a node has
+/// reported readiness, but the node must notice it soon.
 const READY_FAILURES_MAX: u32 = 3;
 
 /// A JSON request that only the leader can carry out, and that changes nothing.
@@ -63,13 +63,14 @@ struct State {
     damage: BTreeMap<u8, Damage>,
     releases: Releases,
     probe: Option<Probe>,
-    /// Counts the changes of those fields. Metrics from before a change cannot be judged after it.
+    /// Counts the changes of the fields above. Metrics from before a change cannot be judged after
+    /// it.
     changes: u64,
     samples: Vec<Sample>,
 }
 
 impl Monitor {
-    /// `tls_dir` has a certificate that may read metrics.
+    /// Starts a monitor. `tls_dir` has a certificate that may read metrics.
     pub(super) fn start(tls_dir: PathBuf, cases: Cases) -> Monitor {
         let shared = Arc::new(Shared {
             tls_dir,
@@ -97,11 +98,14 @@ impl Monitor {
         self.change(|state| state.probe = Some(probe));
     }
 
-    /// Allows a node to end. It must show its metrics first, because its counters end with it.
+    /// Allows a node to end. Its metrics are read first, because its counters end with it.
     pub(super) fn unwatch(&self, id: u8) -> Result<()> {
         let shared = &self.shared;
-        let target = lock(&shared.state).targets.get(&id).cloned();
-        let target = target.expect("each running node is watched");
+        let target = lock(&shared.state)
+            .targets
+            .get(&id)
+            .cloned()
+            .expect("each running node is watched");
         let metrics = wait_until(&format!("the last metrics of n{id}"), || {
             Metrics::fetch(target.port, &shared.tls_dir)
         })?;
@@ -114,7 +118,7 @@ impl Monitor {
         Ok(())
     }
 
-    /// Allows alarms about damage, for the running process of a node or else for its next one.
+    /// Allows alarms about corruption, for the running process of a node or else for its next one.
     pub(super) fn expect_damage(&self, id: u8) {
         self.change(|state| {
             state.damage.insert(id, Damage::Unrepaired);
@@ -171,7 +175,7 @@ impl Shared {
             let changes = state.changes;
             drop(state);
 
-            // A node that is starting does not answer yet. `require_checks` limits such gaps.
+            // A node that is starting does not respond yet. `require_checks` limits such gaps.
             let Ok(metrics) = Metrics::fetch(target.port, &self.tls_dir) else {
                 self.cases.add("failed requests for metrics", 1);
                 continue;
@@ -238,7 +242,9 @@ impl Shared {
 
 impl State {
     fn watches(&self, target: &Target) -> bool {
-        self.targets.values().any(|it| it.pid == target.pid)
+        self.targets
+            .values()
+            .any(|watched| watched.pid == target.pid)
     }
 
     fn check_alarms(&self, id: u8, metrics: &Metrics) -> Result<()> {

@@ -36,12 +36,13 @@ pub(super) struct Model {
 
 /// Reads the models, by name.
 pub(super) fn read() -> Result<BTreeMap<String, Model>> {
-    let text = std::fs::read_to_string(cargo::workspace_root().join(LIST));
-    let text = text.with_context(|| format!("cannot read {LIST}"))?;
+    let text = std::fs::read_to_string(cargo::workspace_root().join(LIST))
+        .with_context(|| format!("cannot read {LIST}"))?;
     let mut models: BTreeMap<String, Model> = toml::from_str(&text).context(LIST)?;
 
-    let defaults = models.remove("default");
-    let defaults = defaults.with_context(|| format!("{LIST} has no [default]"))?;
+    let defaults = models
+        .remove("default")
+        .with_context(|| format!("{LIST} has no [default]"))?;
     for model in models.values_mut() {
         let own = std::mem::replace(&mut model.constants, defaults.constants.clone());
         model.constants.extend(own);

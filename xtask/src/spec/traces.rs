@@ -11,7 +11,7 @@ use anyhow::{Context, Result, bail, ensure};
 use super::tlc::{self, Tlc};
 use crate::mutants;
 
-/// Mutants that nearly every run shows within its first seconds.
+/// Mutants that nearly every simulated run finds within its first seconds.
 pub(super) const FREQUENT_BUGS: [&str; 4] = [
     "AcknowledgesBeforeDurable",
     "HalfIsAMajority",
@@ -39,8 +39,8 @@ pub(super) const BUGS: [&str; 16] = [
     "VotesForShortLogs",
 ];
 
-/// The options of the simulator. Few clients keep the logs short. Damage is left out, because the
-/// traces do not say what it has destroyed.
+/// The options of the simulator. Few clients keep the logs short. Corruption is left out, because
+/// the traces do not say which data was destroyed.
 const SETUP: &str =
     "--clients 2 --coordination 0,0,0,300 --horizon 30 --exactly all,-rot,-rollback,-standby";
 
@@ -51,7 +51,7 @@ const BUGS_PER_BATCH: usize = 4;
 /// How many batches may run until every action was used, and every wrong trace was rejected.
 const BATCHES_MAX: usize = 20;
 
-/// The seeds among which to look for runs with a rare event, or with a mutant.
+/// The seeds among which to look for runs with a rare event, or for runs that find a mutant.
 const SEARCHED: Range<u64> = 1..2000;
 
 /// Checks that the specification accepts the traces of some seeds.
@@ -70,9 +70,9 @@ pub(super) fn check(tlc: &Tlc, first: u64, count: u64) -> Result<()> {
     Ok(())
 }
 
-/// Tests the specification too: correct traces use each of its actions, and it rejects altered
-/// traces and those with `mutants`. Takes seeds until all that was seen, so that it does not depend on
-/// what a seed happens to do. The first batch is usually enough for four mutants.
+/// Tests the specification itself: correct traces use each of its actions, and it rejects altered
+/// traces and the traces of `mutants`. Tries further seeds until all of that was seen, so that the
+/// result does not depend on one seed. The first batch is usually enough for four mutants.
 pub(super) fn check_both_ways(tlc: &Tlc, mutants: &[&str]) -> Result<()> {
     check_examples(tlc)?;
 
@@ -104,8 +104,10 @@ pub(super) fn check_both_ways(tlc: &Tlc, mutants: &[&str]) -> Result<()> {
         open_mutants.retain(|(mutant, _)| !shown.contains(&format!("mutant {mutant}")));
 
         if wanted.is_subset(&shown) {
-            let actions = wanted.iter().filter(|name| name.starts_with("action "));
-            let actions = actions.count();
+            let actions = wanted
+                .iter()
+                .filter(|name| name.starts_with("action "))
+                .count();
             let mutants = mutants.len();
             let altered = wanted.len() - actions - mutants;
             println!("   the traces use all {actions} actions");
@@ -146,7 +148,7 @@ struct Run {
     has_mutant: bool,
     /// Whether the simulator has found a violation. The trace ends there.
     has_failed: bool,
-    /// What the simulator has printed, including its coverage marks.
+    /// The output of the simulator, including its coverage marks.
     summary: String,
     trace: String,
 }
@@ -214,7 +216,8 @@ impl<'a> Batch<'a> {
         })
     }
 
-    /// Simulates seeds until a run is wanted. That is much faster than replaying them.
+    /// Simulates seeds until a run satisfies the predicate. Simulating is much faster than
+    /// replaying.
     fn find(
         &self,
         seeds: &mut Range<u64>,
@@ -232,8 +235,8 @@ impl<'a> Batch<'a> {
         bail!("too few seeds in {SEARCHED:?} show {what}")
     }
 
-    /// Replays runs with the module `Trace` or `Altered`. Those without a mutant must be accepted.
-    /// Returns what TLC has printed.
+    /// Replays runs with the module `Trace` or `Altered`. The runs without a mutant must be
+    /// accepted. Returns what TLC has printed.
     fn replay(&self, tlc: &Tlc, module: &str, runs: &[Run]) -> Result<String> {
         let all: Vec<_> = runs.iter().map(Run::in_tla).collect();
         // TLC evaluates `Simulated` once. What it puts in for a constant, it evaluates at each use.

@@ -1,7 +1,7 @@
 //! `cargo xtask test`: runs tests, also those that `cargo test` leaves out.
 //!
 //! `cargo test -p CRATE` chooses the features of that crate alone, and so compiles much again. This
-//! command compiles what `cargo test` compiles, and then chooses among the programs.
+//! command compiles what `cargo test` compiles, and then chooses among the binaries.
 
 mod mark;
 mod program;
@@ -16,7 +16,7 @@ pub(crate) use self::program::{Options, Test, TestProgram};
 use crate::cargo::{self, Binaries};
 use crate::checks::{all_pass, needs};
 
-/// When a test program counts as hanging: after several times what the slowest one takes.
+/// The time after which a test binary counts as hanging: several times what the slowest one takes.
 pub(crate) const TIMEOUT: Duration = Duration::from_mins(15);
 
 /// Run the tests of one crate or of all, including the slow ones
@@ -58,7 +58,8 @@ pub fn run(arguments: &Arguments) -> Result<()> {
     };
 
     let is_wanted = |test: &Test| {
-        let is_named = filters.is_empty() || filters.iter().any(|it| test.name.contains(it));
+        let is_named =
+            filters.is_empty() || filters.iter().any(|filter| test.name.contains(filter));
         is_named && (!arguments.quick || test.mark.tier == Tier::Quick)
     };
     let result = run_selected(&programs, is_wanted, &Options::default());
@@ -79,7 +80,7 @@ pub(crate) fn ci(programs: &[TestProgram], is_wanted: impl Fn(&Test) -> bool) ->
     run_selected(programs, is_wanted, &options)
 }
 
-/// Runs some tests of each program, also after a failure.
+/// Runs some tests of each binary, also after a failure.
 pub(crate) fn run_selected(
     programs: &[TestProgram],
     is_wanted: impl Fn(&Test) -> bool,

@@ -1,4 +1,4 @@
-//! Compiles test programs, lists their tests, and runs them.
+//! Compiles test binaries, lists their tests, and runs them.
 
 use std::io::{self, BufRead, BufReader, Read};
 use std::num::NonZero;
@@ -16,13 +16,13 @@ use super::mark::{Mark, Tier};
 use crate::cargo;
 use crate::checks::{all_pass, needs};
 
-/// The program with real clusters under faults, which `cargo test` does not even compile.
+/// The binary with real clusters under faults, which `cargo test` does not even compile.
 const PROCESS: &str = "process";
 
 /// Most slow tests wait for timers, so more of them run at a time than a small machine has cores.
 const THREADS_MIN: usize = 3;
 
-/// A compiled test program.
+/// A compiled test binary.
 pub(crate) struct TestProgram {
     /// The name of its package.
     pub(crate) package: String,
@@ -38,26 +38,26 @@ pub(crate) struct Test {
     pub(crate) mark: Mark,
 }
 
-/// How a program runs.
+/// The environment and the timeout of a test binary.
 #[derive(Default)]
 pub(crate) struct Options {
     pub(crate) environment: Vec<(&'static str, String)>,
-    /// Ends a program that hangs. Its output shows which tests were still running.
+    /// Ends a binary that hangs. Its output shows which tests were still running.
     pub(crate) timeout: Option<Duration>,
 }
 
 impl TestProgram {
-    /// The programs of `cargo test`.
+    /// The binaries of `cargo test`.
     pub(crate) fn of_cargo_test() -> Result<Vec<TestProgram>> {
         Self::compile(&["--tests"])
     }
 
-    /// The program of the process tests.
+    /// The binary of the process tests.
     pub(crate) fn of_process_tests() -> Result<Vec<TestProgram>> {
         Self::compile(&["--test", PROCESS])
     }
 
-    /// All programs. The process tests come last, because those of the demo replace the `raft-kv`
+    /// All binaries. The process tests come last, because those of the demo replace the `raft-kv`
     /// that other tests start.
     pub(crate) fn all() -> Result<Vec<TestProgram>> {
         let mut programs = Self::of_cargo_test()?;
@@ -65,12 +65,14 @@ impl TestProgram {
         Ok(programs)
     }
 
-    /// The programs of one package. Cargo cannot select a single library without changing the
+    /// The binaries of one package. Cargo cannot select a single library without changing the
     /// features, so it also compiles the unit tests of the others.
     pub(super) fn of_package(name: &str) -> Result<Vec<TestProgram>> {
         let packages = cargo::packages()?;
         let Some(package) = packages.iter().find(|package| package["name"] == name) else {
-            let names = packages.iter().filter_map(|it| it["name"].as_str());
+            let names = packages
+                .iter()
+                .filter_map(|package| package["name"].as_str());
             let names = Vec::from_iter(names).join(", ");
             bail!("there is no crate `{name}`; there are {names}");
         };
@@ -91,7 +93,7 @@ impl TestProgram {
         Ok(programs)
     }
 
-    /// Compiles the programs that `cargo test` would run with `targets`.
+    /// Compiles the binaries that `cargo test` would run with `targets`.
     fn compile(targets: &[&str]) -> Result<Vec<TestProgram>> {
         let packages = cargo::packages()?;
         let mut build = cargo::command(&["test", "--no-run"]);
@@ -110,7 +112,9 @@ impl TestProgram {
 
     fn described_by(artifact: &Value, packages: &[Value]) -> Option<TestProgram> {
         let manifest = artifact["manifest_path"].as_str()?;
-        let package = packages.iter().find(|it| it["manifest_path"] == manifest)?;
+        let package = packages
+            .iter()
+            .find(|package| package["manifest_path"] == manifest)?;
         Some(TestProgram {
             package: package["name"].as_str()?.into(),
             folder: Path::new(manifest).parent()?.into(),
@@ -119,7 +123,7 @@ impl TestProgram {
         })
     }
 
-    /// All tests of the program.
+    /// All tests of the binary.
     pub(super) fn tests(&self) -> Result<Vec<Test>> {
         let ignored = self.names(&["--list", "--ignored"])?;
         let tier = match self.target.as_str() {
@@ -149,14 +153,18 @@ impl TestProgram {
 
     fn names(&self, arguments: &[&str]) -> Result<Vec<String>> {
         let printed = self.printed(arguments)?;
-        let names = printed.lines().filter_map(|it| it.strip_suffix(": test"));
+        let names = printed
+            .lines()
+            .filter_map(|line| line.strip_suffix(": test"));
         Ok(names.map(str::to_owned).collect())
     }
 
     fn printed(&self, arguments: &[&str]) -> Result<String> {
         let shown = self.path.display();
-        let output = Command::new(&self.path).args(arguments).output();
-        let output = output.with_context(|| format!("cannot run {shown}"))?;
+        let output = Command::new(&self.path)
+            .args(arguments)
+            .output()
+            .with_context(|| format!("cannot run {shown}"))?;
         ensure!(output.status.success(), "{shown} cannot list its tests");
         Ok(String::from_utf8(output.stdout)?)
     }
@@ -186,7 +194,7 @@ impl TestProgram {
     }
 
     fn run_on_threads(&self, tests: &[&str], threads: usize, options: &Options) -> Result<()> {
-        // Without a name, the program would run all of its tests.
+        // Without a name, the binary would run all of its tests.
         if tests.is_empty() {
             return Ok(());
         }
@@ -202,8 +210,9 @@ impl TestProgram {
         let output = process.stdout.take().expect("it is a pipe");
         let (sender, lines) = mpsc::channel();
         thread::spawn(move || show(output, &sender));
-        let status = process.wait(options.timeout.unwrap_or(Duration::MAX));
-        let status = status.with_context(|| format!("a test of {} hangs", self.package))?;
+        let status = process
+            .wait(options.timeout.unwrap_or(Duration::MAX))
+            .with_context(|| format!("a test of {} hangs", self.package))?;
 
         // A process that a test has left behind may keep the pipe open.
         let deadline = Instant::now() + Duration::from_secs(5);
@@ -240,19 +249,21 @@ impl TestProgram {
 #[derive(Debug, PartialEq)]
 struct Failure {
     test: String,
-    /// The place of its first panic and the first line of the message. Empty without a panic.
+    /// The location of its first panic and the first line of the message. Empty without a panic.
     panic: String,
 }
 
-/// The failures that the output of a test program reports.
+/// The failures that the output of a test binary reports.
 fn failures_in(output: &str) -> Vec<Failure> {
-    let reports = output.split("\n---- ").skip(1);
-    let reports = reports.filter_map(|report| report.split_once(" stdout ----\n"));
+    let reports = output
+        .split("\n---- ")
+        .skip(1)
+        .filter_map(|report| report.split_once(" stdout ----\n"));
 
     let failures = reports.map(|(test, printed)| {
         let panic = printed
             .lines()
-            .skip_while(|it| !it.contains(" panicked at "));
+            .skip_while(|line| !line.contains(" panicked at "));
         Failure {
             test: test.to_owned(),
             panic: panic.take(2).flat_map(|line| ["  ", line, "\n"]).collect(),
@@ -261,7 +272,7 @@ fn failures_in(output: &str) -> Vec<Failure> {
     failures.collect()
 }
 
-/// Shows the output of a test program, and sends a copy of each line.
+/// Shows the output of a test binary, and sends a copy of each line.
 fn show(output: impl Read, lines: &Sender<String>) -> io::Result<()> {
     for line in BufReader::new(output).split(b'\n') {
         let line = String::from_utf8_lossy(&line?).into_owned();

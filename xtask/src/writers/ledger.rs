@@ -30,7 +30,7 @@ pub(super) struct Write {
 }
 
 impl Outcome {
-    /// Parses the answer of `raft-cli -o json` to a put.
+    /// Parses the response of `raft-cli -o json` to a put.
     ///
     /// # Errors
     /// If it is neither a revision nor an error that says whether the write may have been applied.
@@ -65,7 +65,7 @@ pub struct Verdict {
     pub unknown: usize,
     /// Writes with an unknown outcome that were applied.
     pub unknown_applied: usize,
-    /// Refused writes. None of them was applied.
+    /// Rejected writes. None of them was applied.
     pub refused: usize,
 }
 
@@ -84,7 +84,7 @@ impl Ledger {
     /// Compares the ledger with all keys of the store that start with `prefix`.
     ///
     /// # Errors
-    /// If an acknowledged write is missing, a refused one was applied, one was applied twice, or
+    /// If an acknowledged write is missing, a rejected one was applied, one was applied twice, or
     /// the store has a key that nobody wrote. Also if the store cannot be read.
     pub(super) fn check(&self, client: &Client, prefix: &str) -> Result<Verdict> {
         self.compare(&read_all(&mut client.shell()?, prefix)?)
@@ -99,7 +99,7 @@ impl Ledger {
             for write in writes {
                 by_key.entry(&write.key).or_default().push(write);
                 if let Outcome::Acknowledged(revision) = write.outcome {
-                    // A writer waits for each answer, so its revisions must rise.
+                    // A writer waits for each response, so its revisions must rise.
                     ensure!(
                         revision > newest,
                         "{write:?} came after a write at revision {newest}"
@@ -152,8 +152,8 @@ fn check_key(key: &str, writes: &[&Write], found: Option<&Found>) -> Result<Verd
     );
 
     if let Some(found) = found {
-        // The writer waited for each answer. So after the last acknowledged write, only writes with
-        // an unknown outcome can have changed the value.
+        // The writer waited for each response. So after the last acknowledged write, only writes
+        // with an unknown outcome can have changed the value.
         let last = writes
             .iter()
             .rposition(|write| matches!(write.outcome, Outcome::Acknowledged(_)))

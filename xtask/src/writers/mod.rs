@@ -1,5 +1,5 @@
-//! Clients that write during faults, and check afterwards that the store agrees with the
-//! answers that they got.
+//! Clients that write during faults, and check afterwards that the store agrees with the responses
+//! that they got.
 
 mod ledger;
 
@@ -102,8 +102,8 @@ impl Writers {
     /// reads from the store.
     ///
     /// # Errors
-    /// If an acknowledged write is missing, a refused one was applied, or one was applied twice.
-    /// Also if a writer has failed: its shell has ended, or sent an invalid answer.
+    /// If an acknowledged write is missing, a rejected one was applied, or one was applied twice.
+    /// Also if a writer has failed: its shell has ended, or sent an invalid response.
     pub fn check(self, client: &Client) -> Result<Verdict> {
         self.stop.store(true, Ordering::Relaxed);
 

@@ -1,7 +1,7 @@
 //! `cargo xtask`: builds the development commands and runs them.
 //!
-//! `cargo xtask cluster` has a program of its own, so that it starts soon after a fresh clone. One
-//! call of cargo compiles it and the programs of the cluster at the same time.
+//! `cargo xtask cluster` has a binary of its own, so that it starts soon after a fresh clone. One
+//! call of cargo compiles it and the binaries of the cluster at the same time.
 
 mod system;
 
@@ -22,7 +22,7 @@ const PROGRAMS: [&str; 4] = [
 const INCREMENTAL: &str = "CARGO_INCREMENTAL";
 
 fn main() -> io::Result<()> {
-    // Cargo puts all programs into one folder.
+    // Cargo puts all binaries into one folder.
     let folder = env::current_exe()?.with_file_name("");
     let mut arguments: Vec<_> = env::args_os().skip(1).collect();
     let mut program = "xtask";
@@ -41,8 +41,8 @@ fn main() -> io::Result<()> {
     if arguments.first().is_some_and(|verb| verb == "cluster") {
         arguments.remove(0);
         program = "xtask-cluster";
-        // With options, the program checks them first and then builds the others. On Windows
-        // it always does, because there its own dependencies change the features of theirs.
+        // With options, the binary checks them first and then builds the others. On Windows it
+        // always does, because there its own dependencies change the features of theirs.
         if arguments.is_empty() && !cfg!(windows) {
             build.args(["--bin", "raft-kv", "--bin", "raft-cli"]);
         }

@@ -1,4 +1,4 @@
-//! What differs between systems: how another program takes the place of this one.
+//! Replaces this process by another binary, on Unix and on Windows.
 
 use std::io;
 use std::process::Command;

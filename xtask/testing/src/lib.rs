@@ -1,9 +1,9 @@
-//! What the tests of several crates share.
+//! Seeds for the random tests of all crates.
 
 use std::ops::Range;
 
-/// The seeds of a random test. Prints each one when it is taken, so that the output of a failed test
-/// ends with its seed.
+/// The seeds of a random test. Prints each one when it is taken, so that the output of a failed
+/// test ends with its seed.
 ///
 /// These variables choose other seeds than the `usual` ones:
 ///
@@ -17,7 +17,9 @@ use std::ops::Range;
 /// If a variable is not a number, or the factor is 0.
 pub fn seeds(usual: Range<u64>) -> impl ExactSizeIterator<Item = u64> {
     let seeds = Vec::from_iter(chosen(usual, number_in));
-    seeds.into_iter().inspect(|it| println!("RAFT_SEED={it}"))
+    seeds
+        .into_iter()
+        .inspect(|seed| println!("RAFT_SEED={seed}"))
 }
 
 /// The seed of a random test that runs only once. See [`seeds`].

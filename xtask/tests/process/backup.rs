@@ -13,7 +13,8 @@ use xtask_process::hermetic_command;
 
 use crate::harness::{TestCluster, WAIT_TIMEOUT, binaries, started};
 
-/// The clock is further ahead of the revisions of a new cluster.
+/// A lower bound for the revision jump of a restore. The clock is further than this ahead of the
+/// revisions of a new cluster.
 const JUMP: u64 = 1 << 40;
 
 /// Runs `raft-kv` for a command that needs no running node.
@@ -31,8 +32,9 @@ fn offline(arguments: &[&str]) -> CliOutput {
 
 fn save(cluster: &TestCluster, file: &Path) -> Value {
     let client = cluster.client().with_timeout(WAIT_TIMEOUT);
-    let saved = client.json(&["snapshot", "save", file.to_str().unwrap()]);
-    let saved = saved.unwrap();
+    let saved = client
+        .json(&["snapshot", "save", file.to_str().unwrap()])
+        .unwrap();
     assert!(saved["cluster"].is_string(), "{saved}");
     saved
 }
@@ -51,8 +53,8 @@ fn set_aside(cluster: &mut TestCluster, name: &str) -> PathBuf {
 
 fn restore(cluster: &TestCluster, id: u8, file: &Path) -> CliOutput {
     let file = file.to_str().unwrap();
-    let dir = cluster.data_dir(id);
-    let dir = dir.to_str().unwrap();
+    let data_dir = cluster.data_dir(id);
+    let dir = data_dir.to_str().unwrap();
     let id = id.to_string();
     offline(&[
         "restore",
@@ -127,7 +129,7 @@ fn a_backup_has_all_acknowledged_writes() {
     the_rest_of_a_cluster_becomes_a_backup(&cluster, &aside.join("n1"));
     damaged_and_missing_backups_are_refused(&cluster, &file);
     restore_all(&cluster, &file);
-    // A directory that is not empty is refused.
+    // A directory that is not empty is rejected.
     let twice = restore(&cluster, 1, &file);
     assert_eq!(twice.status, Some(2), "{twice:?}");
     assert!(twice.stderr.contains("not empty"), "{twice:?}");
@@ -231,7 +233,8 @@ fn an_old_node_is_refused(cluster: &mut TestCluster, aside: &Path) {
     fs::rename(&own, &new).unwrap();
     fs::rename(aside.join("n3"), &own).unwrap();
     cluster.start(3).unwrap();
-    // Both sides report that. It does not count: the other two acknowledge writes alone.
+    // Both sides report the mismatch. The old node does not count: the other two acknowledge writes
+    // alone.
     for id in [1, 3] {
         cluster.wait_for_log(id, "belongs to cluster");
     }

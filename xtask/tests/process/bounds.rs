@@ -26,8 +26,9 @@ const HISTORY_BYTES: u64 = 17 * (VALUE_BYTES + KIB);
 /// is too small to make snapshots rarer.
 const LOG_BYTES_MAX: u64 = 3 * SNAPSHOT_BYTES + SNAPSHOT_BYTES / 4 + 4 * SEGMENT_BYTES;
 
-/// Three snapshots.
 const _: () = assert!(STATE_BYTES + HISTORY_BYTES < 4 * SNAPSHOT_BYTES);
+
+/// The most disk space for snapshots: the size of three of them.
 const SNAPSHOTS_BYTES_MAX: u64 = 3 * (STATE_BYTES + HISTORY_BYTES);
 
 /// The memory of a node whose values have this size: the least that `docs/operations/capacity.md`
@@ -138,7 +139,7 @@ fn a_stopped_follower_costs_the_leader_no_memory() {
 fn restart_with_slow_disk(cluster: &mut TestCluster, id: u8, millis: u32) {
     cluster.kill(id);
 
-    // Under `strace`, the node would also wait for the processor, and be called slow for that.
+    // Under `strace`, the node would also wait for the CPU, and be called slow for that.
     let source = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/process/slow_sync.c");
     let library = cluster.path("slow_sync.so");
     let mut cc = toolchain_command("cc");
@@ -172,7 +173,8 @@ fn a_leader_with_a_slow_disk_is_replaced_and_named() {
     let mut shell = cluster.patient_shell();
     let named = format!("node {slow} is much slower than most members: a sync takes");
     wait_for("another leader to name the slow node", WAIT_TIMEOUT, || {
-        // Again if an ordinary election has ended its leadership before it has noticed anything.
+        // Try again if an ordinary election has ended the node's leadership before it has noticed
+        // its slow disk.
         let log = cluster.node(slow)?.journal.lines();
         let has_noticed = log.iter().any(|line| line.contains(&named));
         if !has_noticed {

@@ -54,7 +54,8 @@ impl ClusterCommand {
     pub(crate) fn spawn(mut command: Command) -> ClusterCommand {
         static BUILT: Once = Once::new();
 
-        // The demo replaces the programs in the target folder, so those of the tests are saved first.
+        // The demo replaces the binaries in the target folder, so those of the tests are saved
+        // first.
         binaries();
         // Compiling may take longer than any time limit of a test.
         BUILT.call_once(|| drop(Binaries::build(false).unwrap()));
@@ -91,7 +92,7 @@ impl ClusterCommand {
 
     /// Waits for the next line of standard output.
     pub(crate) fn line(&mut self) -> String {
-        // The command may build the programs first.
+        // The command may build the binaries first.
         match self.output.recv_timeout(WAIT_TIMEOUT * 5) {
             Ok(line) => line,
             Err(_) => panic!("no more output; standard error:\n{}", self.errors()),
@@ -322,7 +323,7 @@ kill 7
     }
 }
 
-/// Starts a cluster with the programs of the tests, which have all features. A script takes the
+/// Starts a cluster with the binaries of the tests, which have all features. A script takes the
 /// place of cargo, so nothing is compiled. Returns the arguments of that script too.
 fn start_without_build(folder: &TempDir, more: &[&str]) -> (ClusterCommand, String) {
     let built = |name: &str, path: &Path| json!({"target": {"name": name}, "profile": {"test": false}, "executable": path});

@@ -1,4 +1,4 @@
-//! Nodes whose files are damaged.
+//! Nodes whose files are corrupt.
 
 use std::fs::{self, OpenOptions};
 use std::os::unix::fs::FileExt;
@@ -13,7 +13,7 @@ use crate::observe::put;
 const FLAGS: [(&str, &str); 2] = [("--snapshot-bytes", "1MiB"), ("--segment-bytes", "1MiB")];
 const KEYS: usize = 30;
 
-/// Damages the files of a stopped node.
+/// Corrupts the files of a stopped node.
 type Damage<'a> = &'a dyn Fn(&TestCluster, u8);
 
 /// Writes enough for a snapshot and several segments.

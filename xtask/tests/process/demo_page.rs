@@ -71,8 +71,10 @@ fn a_command_needs_the_token_and_the_origin() {
     let origin = format!("http://{host}");
     let page = Http::plain(&host);
     let send = |host: &str, origin: &str, bearer: &str, command: &str| {
-        let page = page.with_header("Host", host).with_header("Origin", origin);
-        let page = page.with_header("Authorization", bearer);
+        let page = page
+            .with_header("Host", host)
+            .with_header("Origin", origin)
+            .with_header("Authorization", bearer);
         page.post("/do", command).unwrap().status
     };
     assert_eq!(send(&host, &origin, "", "kill all"), 403);

@@ -76,7 +76,7 @@ fn durable_at(calls: &[Call], value: &str) -> f64 {
     synced.ended
 }
 
-/// When the client got the answer: the first bytes on its connection after it had sent `value`.
+/// When the client got the response: the first bytes on its connection after it had sent `value`.
 fn acknowledged_at(calls: &[Call], value: &str, clients: &str) -> Option<f64> {
     let asked = calls.iter().find(|call| {
         call.is_receive()

@@ -16,15 +16,15 @@ use xtask_process::{Process, hermetic_command};
 use crate::harness::{T, TestCluster, WAIT_TIMEOUT, eventually, started, started_with};
 use crate::hostile_network::peak_memory_bytes;
 
-/// Runs under the lock. Reports if another program is running, too.
+/// Runs under the lock. Reports if another holder is running, too.
 const SECTION: &str = "mkdir inside || echo both >> log; echo $1 >> log
 while [ ! -e $1.done ]; do sleep 0.02; done; rmdir inside";
 
-/// The lock service over JSON, as a program without a library would use it.
+/// The lock service over JSON, as an application without a library would use it.
 const JSON: &str = "key=$(curl -s $URL/v3/lock/lock -d '{\"name\": \"am9i\"}' | sed 's/.*\"key\":\"\\([^\"]*\\)\".*/\\1/')
 sh section json; curl -s $URL/v3/lock/unlock -d \"{\\\"key\\\": \\\"$key\\\"}\"";
 
-/// Starts a program that waits for the lock `job`, and then runs the section.
+/// Starts a process that waits for the lock `job`, and then runs the section.
 fn start(cluster: &TestCluster, kind: &str) -> Process {
     let endpoint = cluster.endpoint(2);
     let mut command = match kind {
@@ -80,7 +80,7 @@ fn locks_exclude_programs_of_all_kinds() {
             Ok(())
         });
     };
-    // Each kind waits for another one, and another one waits for it. The last program finds that it
+    // Each kind waits for another one, and another one waits for it. The last process finds that it
     // is done already.
     let kinds = ["raft-cli", "etcdctl", "json", "raft-cli"];
     let mut running = Vec::new();
@@ -139,7 +139,7 @@ impl Drop for EndsWhenDropped<'_> {
     }
 }
 
-/// Sends many requests at once. Every other client reads all answers and sends the next requests.
+/// Sends many requests at once. Every other client reads all responses and sends the next requests.
 /// The others request a large value many times, and read nothing.
 fn flood(endpoint: &str, number: u32, ends: &AtomicBool) {
     let reads = number.is_multiple_of(2);
@@ -198,7 +198,7 @@ fn put(endpoint: &str, body: &str) {
 #[test]
 #[ignore = "runs alone; use cargo xtask test"]
 fn a_flood_of_requests_causes_no_election() {
-    // The clients of the flood take most of the processor time from the nodes.
+    // The clients of the flood take most of the CPU time from the nodes.
     let mut cluster = started_with(3, 4 * T, &[]);
     let leader = cluster.leader();
     let endpoint = cluster.endpoint(leader);

@@ -61,7 +61,7 @@ fn a_restarted_node_catches_up() {
     cluster.kill(behind);
     let target = cluster.commit() + 5000;
     while cluster.commit() < target {
-        // It fails if the machine stalls for the whole second.
+        // The benchmark fails if the machine stalls for the whole second.
         let bench = ["bench", "--seconds", "1", "--warm-up", "0"];
         cluster.client().run(&bench).unwrap();
     }

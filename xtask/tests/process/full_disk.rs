@@ -13,7 +13,8 @@ use xtask_process::hermetic_command;
 
 use crate::harness::{T, TestCluster, WAIT_TIMEOUT, eventually, prepared_with};
 
-/// Room for the log, the snapshots and the history of all writes, which nobody compacts here.
+/// Enough space for the log, the snapshots and the history of all writes, which nobody compacts
+/// here.
 const DISK_BYTES: u64 = 64 << 20;
 const VALUE_BYTES: usize = 64 << 10;
 
@@ -162,7 +163,7 @@ fn the_cluster_handles_full_disks() {
         row["lag"] == 0 && !is_full(row)
     });
 
-    // If all disks are full, writes are refused, and reads succeed.
+    // If all disks are full, writes are rejected, and reads succeed.
     disks.iter().for_each(Disk::fill);
     let hasty = cluster.client().with_timeout(Duration::from_secs(2));
     let mut hasty_shell = hasty.shell().unwrap();

@@ -13,7 +13,7 @@ use xtask_process::hermetic_command;
 
 /// The election timeout of the servers in these tests.
 pub(crate) const T: Duration = Duration::from_millis(500);
-/// How long something may take that must happen, on a busy machine.
+/// How long to wait for something that must happen, on a busy machine.
 pub(crate) const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A cluster in a temporary directory, whose methods panic instead of returning errors.
@@ -28,7 +28,7 @@ pub(crate) fn default_ports() -> MutexGuard<'static, ()> {
     PORTS.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// The programs of `cargo test`. The first call builds them.
+/// The binaries of `cargo test`. The first call builds them.
 pub(crate) fn binaries() -> Binaries {
     static BINARIES: LazyLock<Binaries> = LazyLock::new(|| xtask::test::binaries().unwrap());
     BINARIES.clone()
@@ -56,7 +56,7 @@ pub(crate) fn election_arguments(timeout: Duration) -> Vec<String> {
 
 /// Repeats `ask` until it succeeds, and returns its result.
 #[track_caller]
-pub(crate) fn eventually<T>(what: &str, ask: impl FnMut() -> anyhow::Result<T>) -> T {
+pub(crate) fn eventually<V>(what: &str, ask: impl FnMut() -> anyhow::Result<V>) -> V {
     wait_for(what, WAIT_TIMEOUT, ask).unwrap()
 }
 
@@ -107,7 +107,7 @@ fn prepare(nodes: u8, serve_arguments: Vec<String>, forwarded: bool) -> TestClus
         binaries: binaries(),
         data_dir: folder.path().to_path_buf(),
         nodes,
-        // Leave room for nodes that are added.
+        // Reserve ports for nodes that are added.
         ports: free_ports(usize::from(nodes).max(5)).unwrap(),
         serve_arguments,
         forwarded,

@@ -31,7 +31,8 @@ fn wait_for_output(cluster: &TestCluster, name: &str, text: &str) {
     .unwrap();
 }
 
-/// Their node is killed, and returns when it needs a snapshot. It fetches the older history.
+/// The node of these clients is killed, and returns when it needs a snapshot. It fetches the older
+/// history.
 #[test]
 #[ignore = "runs alone; needs etcdctl"]
 fn quiet_watches_queued_locks_and_mirrors_go_on_after_a_snapshot() {

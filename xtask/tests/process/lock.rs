@@ -103,12 +103,13 @@ fn turns(cluster: &TestCluster) -> Vec<String> {
     turns
 }
 
-/// Checks that a late write of a former holder is refused.
+/// Checks that a late write of a former holder is rejected.
 fn assert_fenced(cluster: &TestCluster, former: &Holder) {
     let client = cluster.client().with_timeout(WAIT_TIMEOUT);
     let lock = former.file("token");
-    let late = client.run(&["put", "fenced", "late", "--if-lock", &lock]);
-    let late = late.unwrap();
+    let late = client
+        .run(&["put", "fenced", "late", "--if-lock", &lock])
+        .unwrap();
     assert_eq!(late.status, Some(4), "{late:?}");
 }
 

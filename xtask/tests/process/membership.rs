@@ -58,7 +58,7 @@ fn change_while_one_is_killed(cluster: &mut TestCluster, change: &[&str], id: u8
 #[test]
 fn a_cluster_grows_and_shrinks_without_losing_writes() {
     let mut cluster = started(1);
-    // Only one node is left, and one endpoint does not answer.
+    // Only one node is left, and one endpoint does not respond.
     let endpoints = vec![cluster.endpoint(1), "127.0.0.1:1".to_owned()];
     let client = cluster.client().with_endpoints(endpoints);
     let alone = client.run(&["check"]).unwrap().success().unwrap();

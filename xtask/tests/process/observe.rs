@@ -74,7 +74,7 @@ impl TestCluster {
         assert_eq!(compared, self.ids().len(), "{check}");
     }
 
-    /// The resident memory of a node, without the code of its program, which is large in tests.
+    /// The resident memory of a node, without the code of its binary, which is large in tests.
     pub(crate) fn memory_bytes(&mut self, id: u8) -> u64 {
         let pid = self.node(id).unwrap().pid().unwrap();
         xtask_process::usage::anonymous_kib(pid).unwrap() * 1024

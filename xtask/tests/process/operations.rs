@@ -1,6 +1,6 @@
 //! Runs the commands in `docs/operations` and `docs/users.md`: every block marked `sh`, in order.
 //!
-//! Each page gets its own shell and directory, with the built programs in PATH. The first error
+//! Each page gets its own shell and directory, with the built binaries in PATH. The first error
 //! ends the shell.
 
 use std::fs;

@@ -87,16 +87,16 @@ fn disconnect_the_leader(cluster: &mut TestCluster) {
     cluster.network().heal();
     cluster.assert_works("after healing");
     assert_eq!(cluster.get("x"), "new");
-    let found = cluster.client().json(&["get", "early"]).unwrap();
-    let found = found.get("found").and_then(Value::as_bool);
+    let reply = cluster.client().json(&["get", "early"]).unwrap();
+    let found = reply.get("found").and_then(Value::as_bool);
     if early.get("revision").is_some() {
         assert_eq!(found, Some(true), "acknowledged and lost");
     } else if early.pointer("/error/maybe_applied") == Some(&Value::Bool(false)) {
-        assert_ne!(found, Some(true), "refused and there");
+        assert_ne!(found, Some(true), "a rejected write was applied");
     }
 }
 
-/// Without any leader, every answer would be wrong.
+/// Isolates all nodes. Without any leader, no request may succeed.
 fn disconnect_all(cluster: &mut TestCluster) {
     cluster.put("x", "old");
     let leader = cluster.leader();

@@ -1,4 +1,4 @@
-//! Faults that must not stop writes for long, or not at all.
+//! Availability: faults that must stop writes only briefly, or not at all.
 
 use std::os::unix::net::UnixDatagram;
 use std::time::Duration;

@@ -17,8 +17,11 @@ fn blocks(readme: &str) -> Vec<Vec<String>> {
     let blocks = readme.split("```sh\n").skip(1);
     let commands = |block: &str| {
         let (block, _) = block.split_once("\n```").expect("a block has no end");
-        let lines = block.lines().map(|line| line.split('#').next().unwrap());
-        let lines = lines.map(str::trim).filter(|line| !line.is_empty());
+        let lines = block
+            .lines()
+            .map(|line| line.split('#').next().unwrap())
+            .map(str::trim)
+            .filter(|line| !line.is_empty());
         lines.map(str::to_owned).collect()
     };
     blocks.map(commands).collect()

@@ -9,8 +9,9 @@ use xtask_process::hermetic_command;
 
 use crate::harness::{TestCluster, WAIT_TIMEOUT, binaries, prepared_with_arguments, write_script};
 
-/// The heading of each recipe with `sh` blocks, and the script that tests it. There, `BLOCK1` stands
-/// for the first block, and so on. The reader's programs append their calls to the file `calls`.
+/// The heading of each recipe with `sh` blocks, and the script that tests it. There, `BLOCK1`
+/// stands for the first block, and so on. The reader's programs append their calls to the file
+/// `calls`.
 const TESTS: [(&str, &str); 8] = [
     (
         "A cron job on one host",

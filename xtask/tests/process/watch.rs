@@ -20,8 +20,11 @@ fn a_watch_misses_no_event_while_leaders_are_killed() {
         "-o", "json", "watch", "--prefix", "w/", "--rev", "1", "--count", &count,
     ];
     let mut command = client.command();
-    let watch = command.args(arguments).stdout(Stdio::piped()).spawn();
-    let watch = watch.unwrap();
+    let watch = command
+        .args(arguments)
+        .stdout(Stdio::piped())
+        .spawn()
+        .unwrap();
     let mut shell = client.shell().unwrap();
     let mut written = Vec::new();
     let mut kills = 0;

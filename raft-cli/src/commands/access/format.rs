@@ -1,4 +1,4 @@
-//! Grants in arguments and in tables, and the access document in JSON.
+//! Parses and formats grants, and converts the access document to and from JSON.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
@@ -11,16 +11,16 @@ use serde::de::{self, MapAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::Value;
 
-/// Parses a grant in an argument.
-pub(crate) fn grant() -> impl TypedValueParser<Value = KeyGrant> {
+/// The clap parser for a grant, such as `rw:/app/*`.
+pub(crate) fn grant_parser() -> impl TypedValueParser<Value = KeyGrant> {
     OsStringValueParser::new().try_map(|text: OsString| {
         KeyGrant::parse(text.as_encoded_bytes())
             .ok_or("expected r:, w: or rw: and a key, such as 'rw:/app/*'")
     })
 }
 
-/// The rights to read and to write, if there are any.
-pub(super) fn rights(read: bool, write: bool) -> Option<Rights> {
+/// Combines the flags `read` and `write` into the permissions of a grant. None if both are false.
+pub(super) fn permissions_from_flags(read: bool, write: bool) -> Option<Rights> {
     match (read, write) {
         (true, true) => Some(Rights::ReadWrite),
         (true, false) => Some(Rights::Read),
@@ -35,8 +35,8 @@ pub(crate) fn format_grants(grants: &[KeyGrant]) -> String {
     texts.join("  ")
 }
 
-/// Formats the limit on the data of a user or a role.
-pub(crate) fn format_limit(percent: Option<u8>) -> String {
+/// Formats the storage quota of a user or a role.
+pub(crate) fn format_quota(percent: Option<u8>) -> String {
     percent.map_or_else(|| "–".to_owned(), |percent| format!("{percent} %"))
 }
 
@@ -44,14 +44,14 @@ pub(crate) fn format_limit(percent: Option<u8>) -> String {
 #[derive(Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 struct JsonAccess {
-    /// None in a file that does not change it.
+    /// Whether authentication is enabled. None leaves the setting unchanged.
     closed: Option<bool>,
     #[serde(deserialize_with = "unique_names")]
     users: BTreeMap<String, JsonUser>,
     #[serde(deserialize_with = "unique_names")]
     roles: BTreeMap<String, JsonRole>,
     removed: BTreeSet<String>,
-    /// Only in the output of `access show`, as are the requests that would be refused.
+    /// The version of the document. `access show` prints this field and the two that follow.
     #[serde(skip_serializing)]
     version: Option<u64>,
     #[serde(skip_serializing)]
@@ -65,7 +65,7 @@ struct JsonAccess {
 struct JsonUser {
     grants: Vec<String>,
     roles: BTreeSet<String>,
-    /// None in a file that does not change them.
+    /// The user's tokens. None keeps the existing tokens.
     tokens: Option<Vec<JsonToken>>,
     #[serde(skip_serializing_if = "Option::is_none")]
     data_percent: Option<u8>,
@@ -89,7 +89,8 @@ struct JsonToken {
     password_salt: Option<String>,
 }
 
-/// Reads users or roles. Of two with the same name, a plain map would drop the first.
+/// Deserializes a map of users or roles, and rejects duplicate names. A plain map would silently
+/// drop the first duplicate.
 fn unique_names<'de, D: Deserializer<'de>, T: Deserialize<'de>>(
     json: D,
 ) -> Result<BTreeMap<String, T>, D::Error> {
@@ -125,7 +126,7 @@ fn parse_grants(texts: &[String]) -> Result<Vec<KeyGrant>, String> {
     texts.iter().map(parse).collect()
 }
 
-/// Converts the document to JSON.
+/// Converts the access document to JSON.
 pub(crate) fn to_json(access: &Access) -> Value {
     let grants = |grants: &Vec<KeyGrant>| grants.iter().map(KeyGrant::to_string).collect();
     let token = |token: &AccessToken| JsonToken {
@@ -158,12 +159,11 @@ pub(crate) fn to_json(access: &Access) -> Value {
         removed: access.removed.clone(),
         ..JsonAccess::default()
     };
-    // This cannot fail, because all keys of the maps are strings.
-    serde_json::to_value(document).unwrap_or_default()
+    serde_json::to_value(document).expect("all keys of the maps are strings")
 }
 
-/// Reads the document from JSON, to replace the `known` one. Also returns the version that it was
-/// made from, if it names one.
+/// Parses an access document that is to replace `current`. Also returns the version that the JSON
+/// names, if any.
 pub(crate) fn from_json(text: &[u8], known: &Access) -> Result<(Access, Option<u64>), String> {
     let document: JsonAccess = serde_json::from_slice(text).map_err(|error| error.to_string())?;
 
@@ -210,7 +210,7 @@ pub(crate) fn from_json(text: &[u8], known: &Access) -> Result<(Access, Option<u
     let roles: Result<_, String> = document.roles.into_iter().map(role).collect();
     let users: BTreeMap<String, User> = users?;
 
-    // An old file would bring back the user with its tokens, which may be stolen.
+    // An old file must not restore a removed user with its tokens, which may be stolen.
     let is_gone =
         |name: &&String| known.removed.contains(*name) && !known.users.contains_key(*name);
     if let Some(name) = users.keys().find(is_gone) {
@@ -223,7 +223,7 @@ pub(crate) fn from_json(text: &[u8], known: &Access) -> Result<(Access, Option<u
         closed: document.closed.unwrap_or(known.closed),
         users,
         roles: roles?,
-        // The store refuses a document that forgets the name of a user.
+        // The store rejects a document that forgets the name of a user.
         removed: document.removed,
     };
     Ok((access, document.version))
@@ -298,7 +298,8 @@ mod tests {
         assert_eq!(json["users"]["web"]["grants"][1], r"rw:ends with \x2a");
         let read = |text: &str| from_json(text.as_bytes(), &access);
         assert_eq!(read(&json.to_string()), Ok((access.clone(), None)));
-        // What a file does not mention stays as it is, because it decides who may do anything.
+        // A file that omits `closed` or `tokens` leaves them unchanged, because they control
+        // access.
         let short = r#"{"version": 3, "users": {"web": {"grants": ["r:a"]}}}"#;
         let (short, version) = read(short).unwrap();
         assert_eq!((short.closed, version), (true, Some(3)));

@@ -1,4 +1,5 @@
-//! `access`, and what `user` and `role` share: reading, changing and replacing the access document.
+//! The `access` command, and the functions with which `user` and `role` read and change the access
+//! document.
 
 mod format;
 
@@ -14,7 +15,7 @@ use crate::context::Context;
 use crate::failure::{Exit, Failure, Outcome};
 use crate::output::add;
 
-pub(super) use self::format::{format_grants, format_limit, grant};
+pub(super) use self::format::{format_grants, format_quota, grant_parser};
 
 /// Enable or disable authentication, and show permissions
 ///
@@ -75,15 +76,17 @@ async fn show(context: &mut Context) -> Outcome {
     let refused = &reply.would_refuse;
 
     if output.is_json() {
-        let refused = refused.iter().map(|refused| {
-            json!({
-                "user": refused.last.user,
-                "last": refused.last.to_string(),
-                "ago_ms": refused.ago_ms,
-                "count": refused.count,
+        let refused: Vec<Value> = refused
+            .iter()
+            .map(|refused| {
+                json!({
+                    "user": refused.last.user,
+                    "last": refused.last.to_string(),
+                    "ago_ms": refused.ago_ms,
+                    "count": refused.count,
+                })
             })
-        });
-        let refused: Vec<Value> = refused.collect();
+            .collect();
         let mut document = format::to_json(&access);
         add(&mut document, "version", json!(reply.version));
         add(&mut document, "would_refuse", json!(refused));
@@ -93,7 +96,8 @@ async fn show(context: &mut Context) -> Outcome {
     }
 
     output.line(state(&access))?;
-    // The rest is about requests that are only allowed while access is open.
+    // The remaining output is about requests that are only allowed while authentication is
+    // disabled.
     if access.closed {
         return Ok(());
     }
@@ -130,7 +134,7 @@ fn state(access: &Access) -> &'static str {
     if access.closed { CLOSED } else { OPEN }
 }
 
-/// Formats a time in one unit, rounded down.
+/// Formats an age in seconds, minutes or hours, rounded down.
 fn duration(ms: u64) -> String {
     match ms / 1000 {
         seconds @ ..120 => format!("{seconds} s"),
@@ -154,7 +158,7 @@ async fn close(context: &mut Context, force: bool) -> Outcome {
     update(context, close).await
 }
 
-/// Refuses to close access if that would lock out applications, or nodes without TLS.
+/// Fails if enabling authentication would lock out applications, or nodes without TLS.
 async fn check_closing(context: &Context, known: &AccessReply, next: &Access) -> Outcome {
     let refuse = |message: String, hint: &'static str| {
         let failure = Failure::new(Exit::Refused, message);
@@ -176,9 +180,9 @@ async fn check_closing(context: &Context, known: &AccessReply, next: &Access) ->
         );
     }
 
-    // When access closes, connections without TLS end.
+    // Enabling authentication closes all connections without TLS.
     for member in overview(context).await.members {
-        // It can be started with TLS.
+        // An unstarted member can still be started with TLS.
         if member.is_unstarted() {
             continue;
         }
@@ -190,7 +194,7 @@ async fn check_closing(context: &Context, known: &AccessReply, next: &Access) ->
                 "accepts connections without TLS",
                 "restart all nodes with --tls-dir and without --tls-migrate, or use --force",
             ),
-            // Its settings are unknown, and it could not rejoin without TLS.
+            // The node's settings are unknown, and it could not rejoin without TLS.
             Err(_) => (
                 "does not answer, and may need to be restarted with --tls-dir",
                 "start it first, or use --force",
@@ -211,7 +215,8 @@ async fn set(context: &mut Context, file: OsString, force: bool) -> Outcome {
         let roles = counted(next.roles.len(), "role");
         let summary = format!("{users}, {roles}\n{}", state(&next));
 
-        // The file is in force, also if the command is repeated and its version is old by now.
+        // The cluster already matches the file. Succeed even if the file's version is outdated, so
+        // that the command can be repeated.
         if next == access {
             return print(context, known.version, &summary);
         }
@@ -220,7 +225,8 @@ async fn set(context: &mut Context, file: OsString, force: bool) -> Outcome {
             check_closing(context, &known, &next).await?;
         }
 
-        // Otherwise, an old file would bring back rights and tokens that were taken away since.
+        // Require the file's version, so that an old file cannot restore revoked permissions or
+        // tokens.
         let expected = made_from.unwrap_or(known.version);
         match context.client().set_access(expected, &next).await {
             Err(WriteError::Refused(WriteRefusal::Store(Refusal::AccessChanged { .. })))
@@ -231,7 +237,7 @@ async fn set(context: &mut Context, file: OsString, force: bool) -> Outcome {
     }
 }
 
-/// Changes the document, and prints the text that `change` returns.
+/// Applies `change` to the access document, and prints the text that `change` returns.
 pub(super) async fn update(
     context: &mut Context,
     change: impl Fn(&mut Access) -> Result<String, Failure>,
@@ -240,8 +246,8 @@ pub(super) async fn update(
     print(context, version, &text)
 }
 
-/// Reads the document, changes it and replaces it. Tries again if somebody else has changed it
-/// meanwhile. Returns its version, and the result of `change`.
+/// Applies `change` to the access document with a compare-and-swap, and retries after a concurrent
+/// update. Returns the document's version, and the result of `change`.
 pub(super) async fn replace<T>(
     context: &Context,
     change: impl Fn(&mut Access) -> Result<T, Failure>,
@@ -250,7 +256,7 @@ pub(super) async fn replace<T>(
         let (known, before) = read(context).await?;
         let mut access = before.clone();
         let result = change(&mut access)?;
-        // A new version would only outdate the files from `access show`.
+        // Skip a write that changes nothing: a new version would outdate files from `access show`.
         if access == before {
             return Ok((known.version, result));
         }
@@ -262,13 +268,13 @@ pub(super) async fn replace<T>(
     }
 }
 
-/// Prints the result of a change.
+/// Prints `text` after a change of the access document, or its version in JSON.
 fn print(context: &mut Context, version: u64, text: &str) -> Outcome {
     let json = json!({ "version": version });
     Ok(context.output.result(text, &json)?)
 }
 
-/// Reads the document.
+/// Reads the access document from the cluster. Returns the reply and the decoded document.
 pub(super) async fn read(context: &Context) -> Result<(AccessReply, Access), Failure> {
     let reply = context.client().access().await?;
     let access = reply.access().map_err(|error| {
@@ -278,21 +284,21 @@ pub(super) async fn read(context: &Context) -> Result<(AccessReply, Access), Fai
     Ok((reply, access))
 }
 
-/// Adds grants. A grant for the same keys is replaced by one with the rights of both.
+/// Adds the grants `more` to `grants`. Two grants for the same keys merge their permissions.
 pub(super) fn allow(grants: &mut Vec<KeyGrant>, more: &[KeyGrant]) {
     for grant in more {
         match grants.iter_mut().find(|known| known.keys == grant.keys) {
             Some(known) => {
                 let read = known.rights.read() || grant.rights.read();
                 let write = known.rights.write() || grant.rights.write();
-                known.rights = format::rights(read, write).unwrap_or(known.rights);
+                known.rights = format::permissions_from_flags(read, write).unwrap_or(known.rights);
             }
             None => grants.push(grant.clone()),
         }
     }
 }
 
-/// Takes rights away. They must have been granted for exactly these keys.
+/// Revokes permissions from `grants`. Fails unless they were granted for exactly the same keys.
 pub(super) fn deny(grants: &mut Vec<KeyGrant>, less: &[KeyGrant], whose: &str) -> Outcome {
     for grant in less {
         let covers = |known: &KeyGrant| {
@@ -306,11 +312,11 @@ pub(super) fn deny(grants: &mut Vec<KeyGrant>, less: &[KeyGrant], whose: &str) -
                 .hint("revoke permissions for the same keys for which they were granted"));
         };
 
-        // The grant keeps its position, if any of its rights remain.
+        // The grant keeps its position, if any of its permissions remain.
         let mut known = grants.remove(at);
         let read = known.rights.read() && !grant.rights.read();
         let write = known.rights.write() && !grant.rights.write();
-        if let Some(rights) = format::rights(read, write) {
+        if let Some(rights) = format::permissions_from_flags(read, write) {
             known.rights = rights;
             grants.insert(at, known);
         }

@@ -1,4 +1,4 @@
-//! `bench`.
+//! The `bench` command: measures the throughput and latency of a cluster.
 
 mod load;
 mod report;
@@ -21,8 +21,9 @@ use crate::context::{self, CLOSE_TIMEOUT, Context, Global};
 use crate::failure::{Exit, Failure, Outcome};
 use crate::values::duration;
 
-/// How many clients share a connection by default, and how many connections there are at most.
+/// How many clients share a connection by default.
 const CLIENTS_PER_CONNECTION: u32 = 64;
+/// The most connections that are opened without `--connections`.
 const CONNECTIONS_MAX: u32 = 4;
 /// How many keys are written at a time before a test that reads them.
 const FILL_CONCURRENCY: usize = 256;
@@ -100,8 +101,11 @@ impl Connection for BenchClient {
     }
 
     async fn get(&mut self, key: u64) -> Result<Option<Found>, RequestFailure> {
-        let found = self.client.get(self.key(key)).await;
-        let found = found.map_err(RequestFailure::not_applied)?;
+        let found = self
+            .client
+            .get(self.key(key))
+            .await
+            .map_err(RequestFailure::not_applied)?;
         Ok(found.kv.map(|kv| Found {
             revision: kv.mod_revision,
             write: value::decode(key, &kv.value),
@@ -114,13 +118,13 @@ pub(super) async fn bench(context: &mut Context, args: BenchArgs) -> Outcome {
         return Err(Failure::usage("--all-nodes is only for reads").hint("add --op get"));
     }
 
-    // Another run at the same time needs other keys.
+    // A random prefix keeps concurrent runs apart.
     let run = fastrand::u32(..);
     let prefix: Arc<str> = format!("bench/{run:08x}/").into();
     let connections = connect(context, &args, &prefix)?;
-    let Some(first) = connections.first() else {
-        return Ok(());
-    };
+    let first = connections
+        .first()
+        .expect("there is at least one connection");
 
     let op = match args.op {
         OpArg::Put => Op::Put,
@@ -151,7 +155,7 @@ pub(super) async fn bench(context: &mut Context, args: BenchArgs) -> Outcome {
         Err(error) => Err(error),
     };
 
-    // Also after an error, because some keys may have been written.
+    // Delete the keys even after an error, because some keys may have been written.
     let deleted = first
         .client
         .delete_all(KeyRange::Prefix(prefix.to_string().into()))
@@ -256,7 +260,7 @@ async fn measure(
     load.finish().await
 }
 
-/// Waits for some time, or until an interrupt. Calls `on_progress` with the elapsed time.
+/// Sleeps for `time`, or until an interrupt. Calls `on_progress` with the elapsed time.
 async fn wait(time: Duration, interrupted: &AtomicBool, on_progress: impl Fn(Duration)) {
     let started = Instant::now();
     while !interrupted.load(Ordering::Relaxed) && started.elapsed() < time {

@@ -27,7 +27,8 @@ impl Report {
         self.results.latencies.value_at_quantile(quantile)
     }
 
-    /// The failure if an answer was wrong, or if too many requests failed for a useful result.
+    /// Returns a failure if a reply violated a guarantee, or if too many requests failed for a
+    /// useful result.
     pub(super) fn failure(&self) -> Option<Failure> {
         let counts = &self.results.counts;
         if let Some(wrong) = &counts.first_wrong {
@@ -146,7 +147,7 @@ impl Report {
         text
     }
 
-    /// One bar for each power of two of the latency.
+    /// Renders the latency histogram, with one bar for each power of two.
     fn histogram(&self) -> String {
         const WIDTH: u64 = 40;
         let latencies = &self.results.latencies;
@@ -160,11 +161,15 @@ impl Report {
             bars.push((low, latencies.count_between(low, low * 2 - 1)));
             low *= 2;
         }
-        let highest = bars.iter().map(|(_, count)| *count).max();
-        let highest = highest.unwrap_or(0).max(1);
+        let highest = bars
+            .iter()
+            .map(|(_, count)| *count)
+            .max()
+            .unwrap_or(0)
+            .max(1);
 
         let mut text = String::new();
-        // Only the first empty bars are left out, because a gap further down is of interest.
+        // Skip only the leading empty bars, because a gap between latencies is of interest.
         for (low, count) in bars.iter().skip_while(|(_, count)| *count == 0) {
             let length = (count * WIDTH).div_ceil(highest);
             let bar = "#".repeat(usize::try_from(length).unwrap_or_default());

@@ -17,17 +17,18 @@ use super::{NodeId, show};
 use crate::failure::{Exit, Failure, Outcome};
 use crate::system;
 
-/// Clocks differ, so certificates are valid from an hour ago.
+/// How far certificates are backdated, to tolerate clock skew between machines.
 const CLOCK_DIFFERENCE: Duration = Duration::from_secs(3600);
 
-/// The names of a node for programs on its own machine.
+/// The loopback host names that every node certificate includes.
 const LOCAL_HOSTS: [&str; 3] = ["localhost", "127.0.0.1", "::1"];
 
 const CHANGE_CA: &str =
     "to change the CA of a cluster, see \"Rotate the CA\" in docs/operations/tls.md";
 
-/// The modes of files that everyone may read, and of files that only their owner may read.
+/// The mode of certificate files, which everyone may read.
 const PUBLIC: u32 = 0o644;
+/// The mode of private key files, which only their owner may read.
 const PRIVATE: u32 = 0o600;
 
 /// Creates a CA in `dir/ca`. Returns its directory.
@@ -61,9 +62,9 @@ pub(super) fn ca(dir: &Path, days: u32) -> Result<PathBuf, Failure> {
 /// A CA that signs certificates.
 pub(super) struct Ca {
     issuer: Issuer<'static, KeyPair>,
-    /// The content of `ca.crt`. While a cluster changes its CA, the file has both.
+    /// The content of `ca.crt`. During a CA rotation, the file has the old and the new CA.
     pem: String,
-    /// When the CA expires.
+    /// When the CA expires, in Unix seconds.
     expiry: u64,
 }
 
@@ -78,19 +79,19 @@ impl Ca {
             Failure::new(Exit::Other, message)
         };
 
-        let key = KeyPair::from_pem(&read_ca_file(&key_file)?);
-        let key = key.map_err(|_| wrong("has no valid private key in PEM format"))?;
+        let key = KeyPair::from_pem(&read_ca_file(&key_file)?)
+            .map_err(|_| wrong("has no valid private key in PEM format"))?;
         let params = ca_params(&key)?;
-        let own = params.self_signed(&key).map_err(not_created)?;
-        let own = CertificateInfo::from_der(own.der()).map(|own| own.subject);
+        let self_signed = params.self_signed(&key).map_err(not_created)?;
+        let subject = CertificateInfo::from_der(self_signed.der()).map(|info| info.subject);
 
         let certificates = show::read(&certificate_file)?;
-        // While a cluster changes its CA, the file has two. Find the one for this key.
+        // During a CA rotation, the file has two CAs. Find the CA of this key.
         let ca = certificates
             .iter()
-            .filter(|ca| own.as_ref() == Some(&ca.subject))
-            .max_by_key(|ca| ca.expiry);
-        let ca = ca.ok_or_else(|| wrong("does not belong to the CA in ca.crt"))?;
+            .filter(|ca| subject.as_ref() == Some(&ca.subject))
+            .max_by_key(|ca| ca.expiry)
+            .ok_or_else(|| wrong("does not belong to the CA in ca.crt"))?;
         if ca.expiry <= now() {
             let message = format!("the CA in {} has expired", certificate_file.display());
             return Err(Failure::new(Exit::Other, message).hint(CHANGE_CA));
@@ -103,8 +104,8 @@ impl Ca {
         })
     }
 
-    /// Creates the certificate of a node. Without `hosts`, it keeps those that it has. Returns its
-    /// file.
+    /// Creates or renews the certificate of a node, and returns its path. If `hosts` is empty, the
+    /// host names of the existing certificate are kept.
     pub(super) fn create_node(
         &self,
         dir: &Path,
@@ -140,7 +141,7 @@ impl Ca {
         self.create(&home, &subject, names, usages, days)
     }
 
-    /// Creates the certificate of a user. Returns its file.
+    /// Creates or renews the client certificate of a user, and returns its path.
     pub(super) fn create_client(
         &self,
         dir: &Path,
@@ -192,12 +193,12 @@ impl Ca {
     }
 }
 
-/// The parameters of a CA. Its subject depends only on its key, so it can be computed again, and a
-/// new CA has another one.
+/// The certificate parameters of a CA. The subject is derived from the key, so it can be
+/// recomputed, and differs between CAs.
 fn ca_params(key: &KeyPair) -> Result<CertificateParams, Failure> {
     let mut params = CertificateParams::new(Vec::new()).map_err(not_created)?;
-    let id: Vec<u8> = params.key_identifier(key);
-    let id: String = id
+    let id: String = params
+        .key_identifier(key)
         .iter()
         .take(4)
         .map(|byte| format!("{byte:02x}"))
@@ -210,7 +211,8 @@ fn ca_params(key: &KeyPair) -> Result<CertificateParams, Failure> {
     Ok(params)
 }
 
-/// By default, rcgen uses P-384, with which a TLS handshake takes several times as long.
+/// Generates a P-256 key pair. With rcgen's default, P-384, a TLS handshake takes several times as
+/// long.
 fn new_key() -> Result<KeyPair, Failure> {
     KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(not_created)
 }
@@ -257,7 +259,7 @@ fn write_files(dir: &Path, files: &[(&str, String, u32)]) -> Outcome {
         system::create_private_dir(dir)?;
         let draft = |name: &str| dir.join(format!(".{name}.new"));
         for (name, text, mode) in files {
-            // An interrupted command may have left one.
+            // An interrupted command may have left its temporary file behind.
             let _ = fs::remove_file(draft(name));
             let mut file = system::create_file(&draft(name), *mode)?;
             file.write_all(text.as_bytes())?;
@@ -267,7 +269,7 @@ fn write_files(dir: &Path, files: &[(&str, String, u32)]) -> Outcome {
         for (name, _, _) in files {
             fs::rename(draft(name), dir.join(name))?;
         }
-        // Otherwise, the renames could get lost in a power failure.
+        // Sync the directory, or the renames could get lost in a power failure.
         OsFiles.sync_dir(dir)
     };
 

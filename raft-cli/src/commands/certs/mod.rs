@@ -1,4 +1,5 @@
-//! `certs`: creates the certificates of a cluster, and shows when they expire. It needs no cluster.
+//! The `certs` command: creates the certificates of a cluster, and shows when they expire. It needs
+//! no cluster.
 
 #[cfg(feature = "tls")]
 mod create;
@@ -16,9 +17,9 @@ use crate::failure::Failure;
 use crate::failure::Outcome;
 use crate::output::Output;
 
-/// How long a CA is valid, in days.
+/// The default for how long a CA is valid, in days.
 const CA_DAYS: &str = "3650";
-/// How long the certificate of a node or a user is valid, in days.
+/// The default for how long the certificate of a node or a user is valid, in days.
 const DAYS: &str = "365";
 
 /// Create certificates for mutual TLS, and show when they expire
@@ -45,7 +46,7 @@ pub(crate) enum CertsCommand {
         #[command(flatten)]
         directory: Directory,
         /// Days until it expires
-        #[arg(long, value_name = "N", default_value = CA_DAYS, value_parser = days())]
+        #[arg(long, value_name = "N", default_value = CA_DAYS, value_parser = days_parser())]
         days: u32,
     },
     /// Create or renew the certificates of nodes
@@ -66,7 +67,7 @@ pub(crate) enum CertsCommand {
         #[command(flatten)]
         directory: Directory,
         /// Days until they expire
-        #[arg(long, value_name = "N", default_value = DAYS, value_parser = days())]
+        #[arg(long, value_name = "N", default_value = DAYS, value_parser = days_parser())]
         days: u32,
     },
     /// Create or renew client certificates for users
@@ -77,7 +78,7 @@ pub(crate) enum CertsCommand {
         #[command(flatten)]
         directory: Directory,
         /// Days until they expire
-        #[arg(long, value_name = "N", default_value = DAYS, value_parser = days())]
+        #[arg(long, value_name = "N", default_value = DAYS, value_parser = days_parser())]
         days: u32,
     },
     /// List certificates with their owners and expiry dates
@@ -166,11 +167,12 @@ impl std::str::FromStr for NodeId {
     }
 }
 
-fn days() -> clap::builder::RangedI64ValueParser<u32> {
+fn days_parser() -> clap::builder::RangedI64ValueParser<u32> {
     clap::value_parser!(u32).range(1..=36_500)
 }
 
-/// Parses the name of a user. It is also the name of a directory next to those of the nodes.
+/// Parses the name of a user. The name also becomes a directory, next to those of the CA and the
+/// nodes.
 fn user(name: &str) -> Result<String, &'static str> {
     if !is_user_name(name) {
         return Err(
@@ -183,8 +185,8 @@ fn user(name: &str) -> Result<String, &'static str> {
     Ok(name.to_owned())
 }
 
-/// Parses a host name, which may start with `*.`, or an IP address. Names that tell nodes and users
-/// apart are no host names: with one of them, a node could be a user.
+/// Parses a host name, which may start with `*.`, or an IP address. Rejects the reserved names that
+/// identify nodes and users, with which a node could impersonate a user.
 fn host(name: &str) -> Result<String, String> {
     if name.parse::<IpAddr>().is_ok() {
         return Ok(name.to_owned());

@@ -1,4 +1,4 @@
-//! Finds certificates, and shows whose they are and when they expire.
+//! Finds certificates, and prints their owners and expiry dates.
 
 use std::fs::{self, File};
 use std::io::{self, Read};
@@ -15,12 +15,12 @@ use crate::failure::{Exit, Failure, Outcome};
 use crate::output::{Output, printable, table};
 use crate::values::format_time;
 
-/// The names of users end with this.
+/// The domain suffix of the names in users' certificates.
 const ANY_USER: &str = "user.raft-kv.internal";
-/// Limit on the size of a file. Certificates have about 1 KiB.
+/// The most bytes that are read from a PEM file. A certificate has about 1 KiB.
 const FILE_BYTES_MAX: u64 = 1 << 20;
 
-/// A certificate, and the file that has it.
+/// A certificate, with the path of its file.
 pub(super) type Found = (PathBuf, CertificateInfo);
 
 /// Finds the certificates in files and directories. A CA that several files have is found once.
@@ -53,8 +53,8 @@ fn join(paths: &[PathBuf]) -> String {
     paths.join(", ")
 }
 
-/// The path itself if it is a file. Otherwise the certificates in the directory or, if it has none,
-/// in its subdirectories.
+/// Lists the certificate files at `path`: the file itself, those in the directory or, if it has
+/// none, those in its subdirectories.
 fn files_of(path: &Path) -> io::Result<Vec<PathBuf>> {
     if !path.metadata()?.is_dir() {
         return Ok(vec![path.to_owned()]);
@@ -103,40 +103,44 @@ pub(super) fn unreadable(path: &Path, error: &io::Error) -> Failure {
     Failure::new(exit, format!("cannot read {}: {error}", path.display()))
 }
 
-/// Prints a table, or JSON.
+/// Prints the certificates as a table, or as JSON.
 pub(super) fn print(found: &[Found], output: &mut Output) -> Outcome {
     if output.is_json() {
-        let certificates = found.iter().map(|(file, info)| {
-            json!({
-                "file": file.to_string_lossy(),
-                "for": owner(info),
-                "expires": time(info.expiry),
-                "days": days_until(info.expiry),
-                "hosts": hosts(info),
+        let certificates: Vec<Value> = found
+            .iter()
+            .map(|(file, info)| {
+                json!({
+                    "file": file.to_string_lossy(),
+                    "for": owner(info),
+                    "expires": time(info.expiry),
+                    "days": days_until(info.expiry),
+                    "hosts": hosts(info),
+                })
             })
-        });
-        let certificates: Vec<Value> = certificates.collect();
+            .collect();
         output.json(&json!({ "certificates": certificates }))?;
     } else {
-        let rows = found.iter().map(|(file, info)| {
-            let date = time(info.expiry)
-                .chars()
-                .take_while(|c| *c != 'T')
-                .collect();
-            let days = days_until(info.expiry).to_string();
-            let file = file.display().to_string();
-            let cells = [file, owner(info), date, days, hosts(info).join(" ")];
-            // A certificate can contain any text, also escape sequences for the terminal.
-            cells.map(|cell: String| printable(&cell)).to_vec()
-        });
-        let rows: Vec<Vec<String>> = rows.collect();
+        let rows: Vec<Vec<String>> = found
+            .iter()
+            .map(|(file, info)| {
+                let date = time(info.expiry)
+                    .chars()
+                    .take_while(|c| *c != 'T')
+                    .collect();
+                let days = days_until(info.expiry).to_string();
+                let file = file.display().to_string();
+                let cells = [file, owner(info), date, days, hosts(info).join(" ")];
+                // A certificate can contain any text, also escape sequences for the terminal.
+                cells.map(|cell: String| printable(&cell)).to_vec()
+            })
+            .collect();
         let heading = ["FILE", "FOR", "EXPIRES", "DAYS", "HOSTS"];
         output.text(table(&heading, &["DAYS"], &rows))?;
     }
     Ok(output.flush()?)
 }
 
-/// Fails if a certificate should have been renewed.
+/// Fails if a certificate is due for renewal.
 pub(super) fn warn(found: &[Found]) -> Outcome {
     let expiring: Vec<String> = found
         .iter()
@@ -152,7 +156,7 @@ pub(super) fn warn(found: &[Found]) -> Outcome {
     Err(failure.hint("renew it with `raft-cli certs node` or `raft-cli certs client`, and copy it to its machine; for a CA, see \"Rotate the CA\" in docs/operations/tls.md"))
 }
 
-/// Whose certificate it is. `-` if it is not for a node or a user.
+/// Names the owner of a certificate: the CA, a node or a user. Otherwise returns `-`.
 fn owner(info: &CertificateInfo) -> String {
     let find = |parent: &str| {
         let mut names = info.names.iter();
@@ -167,7 +171,7 @@ fn owner(info: &CertificateInfo) -> String {
     }
 }
 
-/// The names for programs that are not part of raft-kv.
+/// The host names in a certificate, without the internal names that identify nodes and users.
 pub(super) fn hosts(info: &CertificateInfo) -> Vec<String> {
     let names = info.names.iter();
     let hosts = names.filter(|name| !name.ends_with(".raft-kv.internal"));

@@ -1,4 +1,4 @@
-//! `delete`.
+//! The `delete` command: deletes a key, a prefix or all keys.
 
 mod preview;
 
@@ -69,7 +69,7 @@ impl DeleteArgs {
         }
     }
 
-    /// Whether the deletion must not take several steps, however many keys there are.
+    /// Whether the deletion must be a single command, however many keys it covers.
     fn is_atomic(&self) -> bool {
         self.prev || self.if_rev.is_some() || self.lock.if_lock.is_some()
     }
@@ -148,7 +148,8 @@ pub(super) async fn delete(context: &mut Context, args: DeleteArgs) -> Outcome {
     Ok(())
 }
 
-/// Returns whether the history is known to have space for the deleted keys.
+/// Returns whether the deleted keys are known to fit into the history, so that `revert` can restore
+/// them. Otherwise prints a warning.
 async fn fits_or_warn(context: &mut Context, keys: &KeyRange) -> Result<bool, Failure> {
     let capacity = Capacity::read(context).await?;
     if capacity.upper_bound(u64::MAX) <= capacity.bytes {
@@ -161,7 +162,8 @@ async fn fits_or_warn(context: &mut Context, keys: &KeyRange) -> Result<bool, Fa
         .await)
 }
 
-/// What the keys would add to the history, just exactly enough to compare it with the capacity.
+/// Estimates the bytes that deleting `keys` would add to the history, just precisely enough for a
+/// comparison with `capacity`.
 async fn measure(context: &Context, keys: &KeyRange, capacity: &Capacity) -> Result<u64, Failure> {
     let range = || context.patient_client().range(keys.clone());
     let bound = capacity.upper_bound(range().count_only().await?.count);

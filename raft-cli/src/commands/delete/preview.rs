@@ -19,7 +19,7 @@ use crate::many_keys::Pages;
 use crate::output::note;
 use crate::progress;
 
-/// How many keys are shown before the question.
+/// How many keys are shown before the confirmation prompt.
 const SHOWN_MAX: usize = 5;
 
 /// The keys of a prefix at one revision.
@@ -30,13 +30,14 @@ pub(super) struct Preview {
     /// The number of keys with a lease. `revert` does not bring them back.
     leased: u64,
     shown: Vec<Bytes>,
-    /// The keys that divide the prefix into parts that one command can delete.
+    /// The keys that divide the prefix into chunks that one command can delete.
     boundaries: Vec<Bytes>,
     is_undoable: bool,
 }
 
 impl Preview {
-    /// None if the user may not read the keys. The user may still have the right to delete them.
+    /// Lists the keys for a preview. None if the user lacks permission to read them, and so may
+    /// only be able to delete them.
     pub(super) async fn read(
         context: &Context,
         keys: &KeyRange,
@@ -97,7 +98,7 @@ impl Preview {
         confirm(context, &format!("Delete {}?", counted(self.count, "key")))
     }
 
-    /// Deletes the keys, unless somebody else has changed the prefix.
+    /// Deletes the previewed keys, unless another client has changed the prefix.
     pub(super) async fn delete(
         &self,
         context: &Context,
@@ -111,7 +112,7 @@ impl Preview {
             return Ok(deleted);
         }
 
-        // Each part starts with the prefix, because the earlier parts are gone by then.
+        // Each chunk's range begins at the prefix, because the earlier chunks are deleted by then.
         let mut parts = Vec::new();
         if !args.is_atomic() {
             let up_to = |end: &Bytes| KeyRange::Range(self.keys.start().clone(), Some(end.clone()));
@@ -130,6 +131,7 @@ impl Preview {
         Ok(deleted)
     }
 
+    /// Adds to a failure how many keys were deleted before it, and prints how to restore them.
     fn stopped(&self, context: &Context, mut failure: Failure, deleted: u64) -> Failure {
         let state = if deleted == 0 && failure.exit != Exit::Unknown {
             "nothing was deleted".to_owned()
@@ -155,7 +157,7 @@ impl Preview {
         failure.after_writing(deleted)
     }
 
-    /// Names the command that undoes the deletion, if there is one.
+    /// Prints the `revert` command that undoes the deletion, if there is one.
     pub(super) async fn note_undo(&self, context: &Context, deleted: &Deleted) {
         // With --yes, other keys may have been deleted than those that were measured.
         if !self.is_undoable || deleted.count != self.count || self.leased == self.count {

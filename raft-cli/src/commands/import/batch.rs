@@ -9,8 +9,8 @@ use raft_kv_client::{Client, ReadError};
 use crate::failure::{Exit, Failure};
 use crate::many_keys::grouped;
 
-/// The most keys of a batch. With these, [`compare`] stays within a node's limits on the parts of
-/// a transaction, and on the large values that it compares.
+/// The maximum number of keys in a batch. With this many, [`compare`] stays within a node's limits
+/// on the parts of a transaction, and on the large values that it compares.
 const KEYS_MAX: usize = 6 * STEPS_MAX;
 /// The most bytes of keys and values in a request, unless it has only one key.
 const BYTES_MAX: usize = 1 << 20;
@@ -23,7 +23,7 @@ pub(super) struct Pair {
 }
 
 impl Pair {
-    /// The most bytes that it adds to a request. [`compare`] names the key three times.
+    /// The most bytes that this pair adds to a request. [`compare`] names the key three times.
     pub(super) fn request_bytes(&self) -> usize {
         3 * self.key.len() + self.value.len()
     }
@@ -34,19 +34,19 @@ pub(super) fn fits(keys: usize, bytes: usize) -> bool {
     keys == 1 || keys <= KEYS_MAX && bytes <= BYTES_MAX
 }
 
-/// How a key in the cluster compares with a pair.
+/// How a key in the cluster compares with the value to import.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum State {
     Missing,
     Same,
-    /// It has another value, or a lease that will delete it.
+    /// The key has another value, or a lease that will delete it.
     Different,
 }
 
-/// Returns the state of each key. It sends the values instead of reading them, because those in the
-/// cluster may be too large for one reply.
+/// Compares each pair with the key in the cluster. Sends the values as conditions, because the
+/// stored values may be too large for one reply.
 pub(super) async fn compare(client: &Client, pairs: &[Pair]) -> Result<Vec<State>, Failure> {
-    // This is the usual case, and one count costs far less than a step for each key.
+    // Usually none of the keys exists, and one count costs far less than a step for each key.
     if is_range_empty(client, pairs).await? {
         return Ok(vec![State::Missing; pairs.len()]);
     }
@@ -86,13 +86,13 @@ async fn is_range_empty(client: &Client, pairs: &[Pair]) -> Result<bool, Failure
     let range = client.range(KeyRange::Range(lowest.clone(), Some(end.into())));
     match range.count_only().await {
         Ok(listed) => Ok(listed.count == 0),
-        // The user may have no right to the keys in between.
+        // The user may have no permission to read the keys in between.
         Err(ReadError::Refused(_)) => Ok(false),
         Err(error) => Err(error.into()),
     }
 }
 
-/// Writes the keys that do not exist. Returns the other pairs.
+/// Writes the keys that do not exist. Returns the pairs whose keys already exist.
 pub(super) async fn create(client: &Client, pairs: &[Pair]) -> Result<Vec<Pair>, Failure> {
     let step = |pair: &Pair| {
         Step::Transaction(Transaction {
@@ -103,12 +103,15 @@ pub(super) async fn create(client: &Client, pairs: &[Pair]) -> Result<Vec<Pair>,
     };
     let replies = send(client, pairs.iter().map(step).collect()).await?;
 
-    let existing = pairs.iter().zip(&replies);
-    let existing = existing.filter(|(_, reply)| !has_succeeded(reply));
-    Ok(existing.map(|(pair, _)| pair.clone()).collect())
+    Ok(pairs
+        .iter()
+        .zip(&replies)
+        .filter(|(_, reply)| !has_succeeded(reply))
+        .map(|(pair, _)| pair.clone())
+        .collect())
 }
 
-/// Writes all keys. Returns the revision, unless there are none.
+/// Puts all pairs in one transaction. Returns its revision, or None if there are no pairs.
 pub(super) async fn put(client: &Client, pairs: Vec<Pair>) -> Result<Option<Revision>, Failure> {
     if pairs.is_empty() {
         return Ok(None);
@@ -130,7 +133,7 @@ fn has_succeeded(reply: &StepReply) -> bool {
     matches!(reply, StepReply::Transaction { succeeded, .. } if *succeeded)
 }
 
-/// Executes steps at one revision. Returns one reply for each.
+/// Executes steps in one transaction. Returns one reply for each.
 async fn send(client: &Client, steps: Vec<Step>) -> Result<Vec<StepReply>, Failure> {
     if steps.is_empty() {
         return Ok(Vec::new());

@@ -1,5 +1,5 @@
-//! Keeps the checked keys and values of an import, because a pipe can be read only once, and a file
-//! can change.
+//! Buffers the validated keys and values of an import, because a pipe can be read only once, and a
+//! file can change.
 
 use std::collections::HashSet;
 use std::hash::{BuildHasher, RandomState};
@@ -17,14 +17,14 @@ const SET_BYTES_MAX: u64 = 32 << 20;
 /// About how much memory a key takes in a set, besides its bytes.
 const SET_BYTES_PER_KEY: u64 = 128;
 
-/// Collects an [`Input`].
+/// Builds an [`Input`] from the keys and values of an import.
 pub(super) struct InputBuilder {
     puts: Spool<Put>,
     keys: KeySummary,
     last_key: Bytes,
 }
 
-/// What is known about the keys without reading them.
+/// Totals of the input's keys, which are known without reading the input again.
 struct KeySummary {
     count: u64,
     bytes: u64,
@@ -65,7 +65,7 @@ impl InputBuilder {
     }
 }
 
-/// Keys and values that can be read any number of times.
+/// The buffered keys and values of an import, which can be read any number of times.
 pub(super) struct Input {
     puts: SpoolReader<Put>,
     keys: KeySummary,
@@ -77,12 +77,12 @@ impl Input {
         self.keys.count
     }
 
-    /// What all keys and values would add to the history.
+    /// The bytes that all keys and values would add to the history.
     pub(super) fn history_bytes(&self) -> u64 {
         self.keys.history_bytes
     }
 
-    /// Starts to read from the first key.
+    /// Rewinds the input, and returns a reader for its batches.
     pub(super) fn batches(&mut self) -> Result<Batches<'_>, Failure> {
         self.puts.rewind()?;
         Ok(Batches {
@@ -101,7 +101,8 @@ impl Input {
         self.repeated_key_in(set_bytes.div_ceil(SET_BYTES_MAX))
     }
 
-    /// Reads the input several times. Each pass remembers only its share of the keys.
+    /// Finds a duplicate key in `passes` passes over the input. To bound memory, each pass
+    /// remembers only the keys that hash to it.
     fn repeated_key_in(&mut self, passes: u64) -> Result<Option<Bytes>, Failure> {
         let hasher = RandomState::new();
         for pass in 0..passes {
@@ -130,8 +131,8 @@ pub(super) struct Batches<'a> {
 }
 
 impl Batches<'_> {
-    /// The next batches that may be sent at the same time. Together, they have about as many bytes
-    /// as the largest batch, so they are as quick on a slow link.
+    /// Reads the next batches that may be sent concurrently. Together, they have about as many
+    /// bytes as the largest batch, so they are as quick on a slow link.
     pub(super) fn next_group(&mut self) -> Result<Option<Vec<Vec<Pair>>>, Failure> {
         let mut group = Vec::new();
         let mut bytes = 0;

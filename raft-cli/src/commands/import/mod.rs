@@ -1,11 +1,11 @@
-//! `import`. It has three steps, and only the last one changes the cluster:
+//! The `import` command. It has three steps, and only the last one changes the cluster:
 //!
 //! 1. It reads and checks the whole input, and keeps its records.
 //! 2. It compares the records with the cluster, if a conflict would stop it.
 //! 3. It writes the records, with one transaction for each batch.
 //!
-//! It never writes a key that has its value already. So the same command continues an import that
-//! has failed. `import --sync` works differently: see [`sync()`].
+//! It never writes a key that already has the right value, so repeating the command resumes a
+//! failed import. `import --sync` works differently: see [`sync()`].
 
 mod batch;
 mod input;
@@ -34,16 +34,16 @@ use crate::output::{DisplayKey, note};
 use crate::progress;
 use crate::values::{note_no_match, optional_prefix, revision};
 
-/// The most old values that are read at the same time.
+/// The maximum number of old values that are read at the same time.
 const READS_MAX: usize = 32;
 const CONFLICT_HINT: &str = "--overwrite replaces such keys, and --skip-existing keeps them";
 
 /// Import keys from a file or a directory, or make a prefix equal to it
 ///
-/// A file is the output of `export`. The JSON of `range`, `get` and `delete --prev` works too, and so
-/// do lines such as {"key": "a", "value": "1"}. In a directory, each file is a value, and its key is
-/// PREFIX and its path. Names that begin with .git are skipped, but files that .gitignore lists
-/// are not.
+/// A file is the output of `export`. The JSON of `range`, `get` and `delete --prev` works too, and
+/// so do lines such as {"key": "a", "value": "1"}. In a directory, each file is a value, and its
+/// key is PREFIX and its path. Names that begin with .git are skipped, but files that .gitignore
+/// lists are not.
 ///
 /// The whole input is checked first. Nothing is written if it is invalid or truncated, or if a key
 /// already exists with a different value. No key is deleted. Keys that had a lease are skipped, so
@@ -169,7 +169,8 @@ async fn add_keys(context: &mut Context, args: &ImportArgs) -> Outcome {
     Ok(context.output.result(text, &json)?)
 }
 
-/// Reads and checks the whole input. Also returns how many keys it has skipped for their leases.
+/// Reads and checks the whole input. Also returns how many keys were skipped because they had a
+/// lease.
 fn read_input(context: &Context, args: &ImportArgs) -> Result<(Input, u64), Failure> {
     let prefix = args.prefix();
     let mut builder = InputBuilder::new();
@@ -207,7 +208,8 @@ fn read_input(context: &Context, args: &ImportArgs) -> Result<(Input, u64), Fail
     Ok((input, leased))
 }
 
-/// Counts what an import would do now. Fails if the import would.
+/// Counts the keys that an import would create, change or keep. Fails on a conflict that would stop
+/// the import.
 async fn preview(
     client: &Client,
     input: &mut Input,
@@ -235,7 +237,8 @@ async fn preview(
     }
 }
 
-/// What --overwrite would add to the history, just exactly enough to compare it with the capacity.
+/// Estimates the bytes that --overwrite would add to the history, just precisely enough for a
+/// comparison with `capacity`.
 async fn measure(client: &Client, input: &mut Input, capacity: &Capacity) -> Result<u64, Failure> {
     let bound = input.history_bytes() + capacity.upper_bound(input.count());
     if bound <= capacity.bytes {
@@ -264,7 +267,7 @@ async fn measure(client: &Client, input: &mut Input, capacity: &Capacity) -> Res
                 Ok(found) => found
                     .kv
                     .map_or(0, |kv| history_bytes(kv.key.len(), kv.value.len())),
-                // The import may be meant to replace a damaged value.
+                // The import may be meant to replace a corrupt value.
                 Err(_) => capacity.upper_bound(1),
             };
         }
@@ -326,7 +329,8 @@ async fn write(
     }
 }
 
-/// Writes batches at the same time. After a failure too, `counts` has what all of them have done.
+/// Writes a group of batches concurrently. Adds the results of all of them to `counts`, even if one
+/// fails.
 async fn write_group(
     client: &Client,
     group: Vec<Vec<Pair>>,
@@ -359,19 +363,22 @@ async fn write_batch(
     counts: &mut Counts,
 ) -> Outcome {
     match on_conflict {
-        OnConflict::Overwrite => overwrite(client, pairs, counts).await,
+        OnConflict::Overwrite => overwrite_batch(client, pairs, counts).await,
         _ => create(client, pairs, on_conflict, counts).await,
     }
 }
 
 /// Writes the keys of a batch that are missing or different.
-async fn overwrite(client: &Client, pairs: Vec<Pair>, counts: &mut Counts) -> Outcome {
+async fn overwrite_batch(client: &Client, pairs: Vec<Pair>, counts: &mut Counts) -> Outcome {
     let states = batch::compare(client, &pairs).await?;
-    let changes = pairs.into_iter().zip(&states);
-    let changes = changes.filter(|(_, state)| **state != State::Same);
-    let changes: Vec<Pair> = changes.map(|(pair, _)| pair).collect();
+    let changes: Vec<Pair> = pairs
+        .into_iter()
+        .zip(&states)
+        .filter(|(_, state)| **state != State::Same)
+        .map(|(pair, _)| pair)
+        .collect();
 
-    // The first write may be applied without an answer, so its own revision may stay unknown.
+    // The first write may be applied without a response, so its own revision may stay unknown.
     let is_first_write = counts.revision_before.is_none();
     if is_first_write && let Some(pair) = changes.first() {
         let read = client.range(KeyRange::Key(pair.key.clone())).count_only();
@@ -406,7 +413,7 @@ async fn create(
         } else if on_conflict == OnConflict::Skip {
             counts.kept += 1;
         } else {
-            // The preview has found no conflict.
+            // The preview found no conflict, so the key was written since then.
             let message = format!("another client has written key {}", DisplayKey(&pair.key));
             return Err(Failure::new(Exit::ConditionFailed, message).hint(CONFLICT_HINT));
         }
@@ -423,7 +430,8 @@ fn stopped(mut failure: Failure, counts: &Counts, total: u64) -> Failure {
         failure.message
     );
 
-    // The next run names only the revision before its own writes.
+    // Name the revision now, because a repeated import reports only the revision before its own
+    // writes.
     if let Some(revision) = counts.revision_before {
         failure.message += &format!("; the values from before this run are at revision {revision}");
     }
@@ -435,14 +443,14 @@ fn stopped(mut failure: Failure, counts: &Counts, total: u64) -> Failure {
     failure
 }
 
-/// What has become of the records.
+/// The number of imported keys, by outcome.
 #[derive(Default)]
 struct Counts {
     created: u64,
     changed: u64,
-    /// Keys that had their value already.
+    /// The number of keys that already had the value of the input.
     unchanged: u64,
-    /// Keys that keep another value.
+    /// The number of conflicting keys that were left with their existing value.
     kept: u64,
     /// With --overwrite, the last revision before the first write. It has the old values.
     revision_before: Option<Revision>,

@@ -5,14 +5,14 @@ use raft_kv_client::api::LeaseId;
 use raft_kv_command_line::quoting::quote;
 use serde_json::json;
 
-use super::{ExitResult, Request, Signals, cannot, end_at_signals};
+use super::{ExitResult, LockRequest, Signals, cannot, end_at_signals};
 use crate::commands::lease;
 use crate::context::{Context, status_of_signal};
 use crate::failure::{Exit, Failure};
 use crate::output::{bytes_json, note};
 use crate::values::{ends_with_separator, format_lease_id};
 
-impl Request {
+impl LockRequest {
     /// Waits for the lock, and prints its token. If a signal arrives first, leaves the queue.
     pub(super) async fn acquire_detached(
         &self,
@@ -23,11 +23,12 @@ impl Request {
             return Err(Failure::usage("--lease takes no command"));
         }
 
-        let mut signals = Signals::ending(false).map_err(|error| cannot("catch signals", error))?;
+        let mut signals =
+            Signals::catch_terminating(false).map_err(|error| cannot("catch signals", error))?;
         let mut interrupt = None;
         let interruption = async {
             interrupt = Some(signals.next().await);
-            // With a second signal, the user does not want to wait until the key is deleted.
+            // Let a second signal end the process, without waiting until the lock's key is deleted.
             end_at_signals(context);
         };
         let acquire = self
@@ -36,7 +37,7 @@ impl Request {
             .acquire_unless(interruption);
         let result = self.report_waiting(context, acquire).await;
 
-        let interrupt = interrupt.or_else(|| signals.arrived());
+        let interrupt = interrupt.or_else(|| signals.try_next());
         end_at_signals(context);
         match (result, interrupt) {
             (Ok(held), _) => {
@@ -44,7 +45,8 @@ impl Request {
                 printed
                     .map_err(|error| Failure::from(error).if_output_closed("the lock is held"))?;
 
-                // The script must not go on as if it had not been stopped.
+                // Exit with the signal's status, so that the calling script does not go on as if it
+                // had not been stopped.
                 if interrupt.is_some() {
                     note("the signal came too late, so the lock is held; --release releases it");
                 }
@@ -62,8 +64,10 @@ impl Request {
         lease: LeaseId,
     ) -> ExitResult {
         let client = context.client();
-        let released = client.release_detached(self.name_bytes(), lease).await;
-        let released = released.map_err(|error| self.detached_failure(error, lease))?;
+        let released = client
+            .release_detached(self.name_bytes(), lease)
+            .await
+            .map_err(|error| self.detached_failure(error, lease))?;
 
         let text = if released { "released" } else { "not held" };
         let json = json!({

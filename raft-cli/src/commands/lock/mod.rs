@@ -1,7 +1,9 @@
-//! `lock`: holds a lock, alone or while a command runs. `elect` uses it too.
+//! The `lock` command: holds a lock until a signal arrives, or while a command runs. `elect` uses
+//! it too.
 //!
-//! `command` runs a command under the lock, and catches signals. Windows has `no_command.rs`
-//! in its place. `detached` is `--lease`, and `waiting` tells a person what the command waits for.
+//! `command` runs a command under the lock, and catches signals. Windows has `no_command.rs` in its
+//! place. `detached` implements `--lease`, and `wait_notices` tells a user at a terminal who holds
+//! the lock.
 
 #[cfg_attr(windows, path = "no_command.rs")]
 mod command;
@@ -32,11 +34,12 @@ use crate::values::{
     duration, ends_with_separator, format_lease_id, format_time, lease_id, name, ttl,
 };
 
-/// Exit statuses in addition to those of the command. `env`, `nice` and `timeout` use the same.
+/// The exit status if the lock for a command was not acquired. `timeout` uses the same status.
 const NOT_ACQUIRED: u8 = 124;
+/// The exit status if raft-cli itself fails while it runs a command, as with `env` and `timeout`.
 const FAILED: u8 = 125;
 
-/// How long the process may take to end the lease of a lost lock.
+/// How long the process may take to revoke the lease of a lost lock.
 const ABANDON_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Hold a distributed lock or semaphore while a command runs
@@ -44,11 +47,12 @@ const ABANDON_TIMEOUT: Duration = Duration::from_secs(1);
 /// Waiting clients get the lock in the order in which they asked. A lock is not reentrant. Without
 /// COMMAND, print the fencing token and hold the lock until SIGINT (Ctrl-C), SIGTERM or SIGHUP.
 ///
-/// With --limit N, up to N clients hold the lock at the same time. All of them must give the same N.
+/// With --limit N, up to N clients hold the lock at the same time. All of them must give the same
+/// N.
 ///
-/// With --lease ID, wait for the lock, print the token and exit. The lock stays held until --release,
-/// or until the lease ends; `raft-cli lease keep-alive ID` renews it. NAME and ID identify the
-/// holder, so it is safe to repeat either step, and each host needs its own lease.
+/// With --lease ID, wait for the lock, print the token and exit. The lock stays held until
+/// --release, or until the lease ends; `raft-cli lease keep-alive ID` renews it. NAME and ID
+/// identify the holder, so it is safe to repeat either step, and each host needs its own lease.
 ///
 /// The environment variables RAFT_LOCK_NAME, RAFT_LOCK_KEY and RAFT_LOCK_TOKEN describe the lock to
 /// COMMAND. RAFT_ENDPOINTS, RAFT_TLS_DIR, RAFT_TOKEN_FILE and RAFT_TUNNEL tell it how to reach the
@@ -61,8 +65,8 @@ const ABANDON_TIMEOUT: Duration = Duration::from_secs(1);
 /// To be safe in these cases, pass the fencing token with every write:
 /// `raft-cli put --if-lock KEY:TOKEN`.
 ///
-/// The lock is the key NAME/LEASE, as with `etcdctl lock`. All keys under NAME/ belong to the
-/// lock, so it needs the permission rw:NAME/*. Do not use NAME/... for other keys, or as the name of
+/// The lock is the key NAME/LEASE, as with `etcdctl lock`. All keys under NAME/ belong to the lock,
+/// so it needs the permission rw:NAME/*. Do not use NAME/... for other keys, or as the name of
 /// another lock or election. `raft-cli locks` shows who holds a lock, and who waits for it.
 ///
 /// --timeout limits how long the cluster may take to answer. --wait limits how long to wait for
@@ -90,7 +94,7 @@ pub(crate) struct LockArgs {
     #[arg(value_parser = name())]
     name: OsString,
     /// Let up to N clients hold the lock at the same time, as a semaphore (maximum 200)
-    #[arg(long, value_name = "N", default_value_t = 1, value_parser = limit())]
+    #[arg(long, value_name = "N", default_value_t = 1, value_parser = limit_parser())]
     limit: usize,
     /// Keep the lock after exiting, for as long as this lease from `lease grant` lives
     #[arg(long, value_name = "ID", value_parser = lease_id, conflicts_with_all = ["ttl", "command"])]
@@ -102,7 +106,7 @@ pub(crate) struct LockArgs {
     hold: HoldArgs,
 }
 
-fn limit() -> RangedU64ValueParser<usize> {
+fn limit_parser() -> RangedU64ValueParser<usize> {
     RangedU64ValueParser::new().range(1..=raw::lock_queue::LIMIT_MAX as u64)
 }
 
@@ -127,17 +131,17 @@ pub(super) struct HoldArgs {
 pub(super) type ExitResult = Result<u8, Failure>;
 
 /// The lock to hold, or the election to lead.
-pub(super) struct Request {
+pub(super) struct LockRequest {
     pub(super) name: OsString,
-    /// The value to publish. None for a lock.
+    /// The value that the leader of an election publishes. None for a lock.
     pub(super) value: Option<OsString>,
-    /// The most clients that hold it at the same time.
+    /// The maximum number of clients that may hold the lock at the same time.
     pub(super) limit: usize,
     pub(super) hold: HoldArgs,
 }
 
 pub(crate) async fn lock(context: &mut Context, args: LockArgs) -> ExitResult {
-    let request = Request {
+    let request = LockRequest {
         name: args.name,
         value: None,
         limit: args.limit,
@@ -150,7 +154,7 @@ pub(crate) async fn lock(context: &mut Context, args: LockArgs) -> ExitResult {
     }
 }
 
-impl Request {
+impl LockRequest {
     /// Acquires the lock, and holds it.
     pub(super) async fn run(self, context: &mut Context) -> ExitResult {
         let has_command = !self.hold.command.is_empty();
@@ -164,9 +168,9 @@ impl Request {
                 .hint("check that your variable is set; to hold the lock without a command, leave out `--`"));
         }
 
-        // Caught before the request, because a killed process keeps its place until the lease
-        // expires.
-        let acquired = match Signals::ending(has_command) {
+        // Catch signals before the request, because a killed process keeps its position in the
+        // queue until its lease expires.
+        let acquired = match Signals::catch_terminating(has_command) {
             Ok(mut signals) => {
                 let acquired = self.acquire(context, &mut signals).await;
                 acquired.map(|acquired| (acquired, signals))
@@ -205,7 +209,7 @@ impl Request {
         Bytes::copy_from_slice(self.name.as_encoded_bytes())
     }
 
-    /// The request for the client library.
+    /// Builds the client library's request to acquire the lock.
     fn options(&self, context: &Context) -> Acquire {
         // Clients that find the lock taken show this value.
         let value = match &self.value {
@@ -265,7 +269,7 @@ impl Request {
 
     fn other_limit(&self, limit: usize) -> Failure {
         let shown = format!("`raft-cli locks {}` shows them", quote(&self.name));
-        // This may be one client of etcd behind many with the right limit.
+        // The limit 1 may come from a single etcd client, queued behind many with the right limit.
         if limit == 1 {
             let message = format!(
                 "other clients hold or wait for this lock with the limit 1, not {}",
@@ -359,9 +363,9 @@ impl Request {
 /// How a lock was lost.
 #[derive(PartialEq)]
 enum Loss {
-    /// Its key was deleted, or its lease was revoked.
+    /// The lock's key was deleted, or its lease was revoked.
     Removed,
-    /// Its time to live has passed without a renewal.
+    /// The lock's lease has expired without a renewal.
     Expired,
 }
 
@@ -379,13 +383,14 @@ async fn until_lost(lock: &Lock) -> Loss {
     }
 }
 
-/// Ends the lease of a lost lock. If only the lock's key was deleted, the lease is still alive, and
-/// so are other keys that are bound to it. If the cluster does not answer soon, the lease expires.
+/// Revokes the lease of a lost lock. If only the lock's key was deleted, the lease is still alive,
+/// and so are other keys that are bound to it. If the cluster does not respond soon, the lease
+/// expires.
 async fn abandon(lock: Lock) {
     let _ = timeout(ABANDON_TIMEOUT, lock.release()).await;
 }
 
-/// The failure of a lost lock. Says why, if this client knows that.
+/// Builds the failure for a lost lock, with the cause if this client knows it.
 fn lost(context: &Context, message: &str) -> Failure {
     let client = context.client();
     if raw::is_unidentified(&client) {
@@ -407,7 +412,7 @@ fn cannot(what: &str, error: io::Error) -> Failure {
     Failure::new(Exit::Other, format!("cannot {what}: {error}"))
 }
 
-/// Tells other clients who has asked for the lock, and when.
+/// Builds the value of a lock's key, which tells other clients who asked for the lock, and when.
 fn describe_holder() -> String {
     let host = system::host_name();
     let process = std::process::id();
@@ -419,14 +424,14 @@ fn describe_holder() -> String {
 /// The result of waiting for a lock.
 enum Acquired {
     Lock(Box<Lock>),
-    /// A signal arrived first. This is the exit status.
+    /// A signal arrived before the lock was acquired. The field is the exit status.
     Interrupted(u8),
 }
 
-/// Lets signals end this process again. The caught ones are no longer handled, and writing the last
-/// error may block until somebody reads standard error.
+/// Lets signals end this process again. Nothing polls the caught signals any more, and writing the
+/// last error may block until somebody reads standard error.
 fn end_at_signals(context: &Context) {
-    // If this fails, SIGKILL still works.
+    // If the handlers cannot be installed, SIGKILL still works.
     let _ = context.interrupt.handle_signals();
 }
 

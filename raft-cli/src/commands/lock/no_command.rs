@@ -10,7 +10,7 @@ use std::process::ExitCode;
 use futures_util::FutureExt;
 use raft_kv_client::Lock;
 
-use super::{ExitResult, Request};
+use super::{ExitResult, LockRequest};
 use crate::context::Context;
 use crate::failure::{Failure, Outcome};
 use crate::system::StopSignals;
@@ -24,12 +24,12 @@ fn unsupported() -> Failure {
         .hint("leave out `-- COMMAND` to hold the lock until Ctrl-C, or use WSL")
 }
 
-/// There are no helper processes.
+/// Always returns None, because there are no helper processes on Windows.
 pub(crate) fn run_helper(_arguments: impl Iterator<Item = OsString>) -> Option<ExitCode> {
     None
 }
 
-impl Request {
+impl LockRequest {
     pub(super) async fn run_command(&self, _: &mut Context, lock: Lock, _: Signals) -> ExitResult {
         lock.release().await?;
         Err(unsupported())
@@ -40,7 +40,7 @@ impl Request {
 pub(super) struct Signals(StopSignals);
 
 impl Signals {
-    pub(super) fn ending(_with_command: bool) -> io::Result<Signals> {
+    pub(super) fn catch_terminating(_with_command: bool) -> io::Result<Signals> {
         StopSignals::catch().map(Signals)
     }
 
@@ -49,8 +49,8 @@ impl Signals {
         self.0.next().await
     }
 
-    /// The number of a signal that has arrived already.
-    pub(super) fn arrived(&mut self) -> Option<i32> {
+    /// Returns the number of a pending signal, without waiting.
+    pub(super) fn try_next(&mut self) -> Option<i32> {
         self.next().now_or_never()
     }
 }

@@ -1,4 +1,5 @@
-//! Tells a person at a terminal why `lock` does not end. Scripts and cron jobs get no such notes.
+//! Tells a person at a terminal what `lock` is waiting for. Scripts and cron jobs get no such
+//! notes.
 
 use std::io::{self, IsTerminal};
 use std::pin::pin;
@@ -7,12 +8,12 @@ use raft_kv_client::raw::{self, lock_queue};
 use raft_kv_command_line::quoting::quote;
 use tokio::time::sleep;
 
-use super::Request;
+use super::LockRequest;
 use crate::commands::watch::OutageReporter;
 use crate::context::Context;
 use crate::output::{SILENT_WAIT_MAX, note, note_at_terminal};
 
-impl Request {
+impl LockRequest {
     /// Waits for `acquire`. Meanwhile, names the holder, and reports outages.
     pub(super) async fn report_waiting<T>(
         &self,
@@ -62,7 +63,7 @@ impl Request {
         let name = quote(&self.name);
         note_at_terminal(format_args!("holding {name} until Ctrl-C"));
 
-        // `lease list` and `member list` are commands.
+        // The user may have meant a subcommand, as in `lease list` and `member list`.
         if self.name == "list" || self.name == "ls" {
             note_at_terminal("to list the locks instead, run `raft-cli locks`");
         }

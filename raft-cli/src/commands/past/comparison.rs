@@ -17,15 +17,16 @@ use crate::output::{Output, add, bytes_json};
 use crate::review::{TextChange, excerpt};
 use crate::spool::SpoolReader;
 
-/// The keys of a state that are not read yet.
+/// One side of a comparison: a stream of key-values in key order, from the cluster or from a file.
 pub(super) enum State {
     Stored(StoredKeys),
-    /// Sorted by key, each key once.
+    /// The records of a file or directory, sorted by key and without duplicates.
     Spooled(SpoolReader<Put>),
 }
 
 impl State {
-    /// The keys right after a revision. `client` needs a time limit for each request.
+    /// Streams `keys` from the cluster as they were at `revision`. `client` needs a time limit for
+    /// each request.
     pub(super) fn at(client: &Client, keys: &KeyRange, revision: Revision) -> State {
         State::Stored(StoredKeys {
             received: VecDeque::new(),
@@ -66,11 +67,11 @@ impl StoredKeys {
     }
 }
 
-/// Walks through two states side by side.
+/// Merges two sorted streams of key-values, and yields the keys that differ.
 pub(super) struct Comparison {
     old: State,
     new: State,
-    /// The keys that are read, but not compared yet.
+    /// The key of each stream that has been read, but not compared yet.
     next_old: Option<KeyValue>,
     next_new: Option<KeyValue>,
 }
@@ -102,7 +103,8 @@ impl Comparison {
                 (Some(old), Some(new)) => (old.key.cmp(&new.key), (&old.key).min(&new.key).clone()),
             };
 
-            // The state with the higher key lacks the lower one, and waits.
+            // Consume only the lower key. The stream with the higher key lacks it, and does not
+            // advance.
             let old = self.next_old.take_if(|_| order.is_le());
             let new = self.next_new.take_if(|_| order.is_ge());
             let both = old.as_ref().zip(new.as_ref());
@@ -137,7 +139,7 @@ pub(super) struct Difference {
 /// How to print values as text. JSON has them whole, unless they are omitted.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Values {
-    /// Their exact bytes, for a script.
+    /// Prints the exact bytes of each value, for scripts.
     Whole,
     /// Like `Whole`, but a text with several lines is a unified diff.
     Reviewable,
@@ -147,7 +149,7 @@ pub(super) enum Values {
 }
 
 impl Difference {
-    /// What turns the old state into the new one.
+    /// Names the action that turns the old state into the new one: create, delete or change.
     pub(super) fn action(&self) -> &'static str {
         match (&self.old, &self.new) {
             (None, _) => "create",

@@ -1,4 +1,4 @@
-//! `diff`.
+//! The `diff` command: compares keys at two revisions, or with a file.
 
 use std::path::{Path, PathBuf};
 
@@ -75,7 +75,7 @@ pub(crate) async fn diff(context: &mut Context, args: DiffArgs) -> Outcome {
     while printed.is_ok()
         && let Some(difference) = comparison.next().await?
     {
-        // Otherwise, only the lease differs.
+        // Skip a key that differs only in its lease.
         if difference.old != difference.new {
             printed = difference.print(&mut context.output, difference.action(), values);
             count += 1;
@@ -86,7 +86,8 @@ pub(crate) async fn diff(context: &mut Context, args: DiffArgs) -> Outcome {
         args.selection.note_no_match();
     }
 
-    // Before the result of printing, because a closed pipe would count as success.
+    // Report differences before the result of printing, because a closed pipe would count as
+    // success.
     if args.exit_code && count > 0 {
         return Err(Failure::new(Exit::ConditionFailed, "the keys differ").answered());
     }

@@ -1,4 +1,4 @@
-//! `history`.
+//! The `history` command: lists the past changes of keys.
 
 use std::num::NonZeroU64;
 
@@ -19,7 +19,8 @@ use crate::output::{Output, bytes_json, note};
 use crate::review::excerpt;
 use crate::values::revision;
 
-/// How often to look for the oldest revision. It moves on while a busy node discards history.
+/// The most attempts to start at the oldest revision, which advances while a busy node compacts its
+/// history.
 const START_ATTEMPTS_MAX: u32 = 10;
 
 /// List the past changes of keys, each with its revision
@@ -124,7 +125,8 @@ fn print_changes(context: &mut Context, update: &Update, with_previous: bool) ->
     Ok(())
 }
 
-/// Starts at `--from`, or at the oldest revision. Returns that revision and the first changes.
+/// Starts the replay at `--from`, or at the oldest revision. Returns that revision and the first
+/// changes.
 async fn start(
     context: &Context,
     args: &HistoryArgs,
@@ -141,7 +143,7 @@ async fn start(
         let mut replay = Replay::start(&client, &keys, first, last, with_previous).await?;
         match replay.next().await {
             Ok(update) => return Ok((replay, first, update)),
-            // Only this error tells the oldest revision.
+            // The oldest revision is only known from the compaction error.
             Err(WatchError::Compacted { oldest })
                 if args.from.is_none() && oldest <= last && attempts < START_ATTEMPTS_MAX =>
             {

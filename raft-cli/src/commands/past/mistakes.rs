@@ -10,11 +10,12 @@ use super::undo::revert_command;
 use crate::context::Context;
 use crate::output::note;
 
+/// Tracks the revisions in a listed history that the user may want to undo.
 #[derive(Default)]
 pub(super) struct Mistakes {
     last_change: Option<Revision>,
     last_deletion: Option<Revision>,
-    /// The first of the last deletions that follow each other. One command can take several
+    /// The first revision of the last run of consecutive deletions. One command can take several
     /// revisions, if it deletes many keys.
     series_start: Option<Revision>,
 }
@@ -40,8 +41,8 @@ impl Mistakes {
     fn candidates(&self) -> Vec<(Revision, &'static str)> {
         let deletions = [self.series_start, self.last_deletion]
             .into_iter()
-            .flatten();
-        let deletions = deletions.map(|at| (at, "the deletion at revision"));
+            .flatten()
+            .map(|at| (at, "the deletion at revision"));
         let change = self.last_change.map(|at| (at, "revision"));
 
         let mut candidates: Vec<_> = deletions.chain(change).collect();
@@ -49,7 +50,8 @@ impl Mistakes {
         candidates
     }
 
-    /// `first` is the first revision that was listed. The one before it may be compacted.
+    /// Prints a `revert` command for each candidate after `first`, the first listed revision. The
+    /// revision before `first` may be compacted.
     pub(super) fn note_reverts(&self, context: &Context, selection: &Selection, first: Revision) {
         for (revision, what) in self.candidates() {
             if revision > first {

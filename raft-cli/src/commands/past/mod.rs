@@ -2,14 +2,14 @@
 //!
 //! They share these modules:
 //!
-//! - `selection` is the keys that the arguments name.
+//! - `key_selection` has the arguments that select keys.
 //! - `replay` reads the changes between two revisions.
-//! - `comparison` finds the differences between two states.
+//! - `differences` finds the differences between two states.
 //! - `sorted_input` reads a state from a file or a directory.
-//! - `plan` is the writes that turn one state into another, and `preview` prints them.
-//! - `mistakes` guesses which revisions the user wants to undo.
-//! - `undo` finds out whether a change can be undone, also for `delete` and `import`.
-//! - `writer` writes only what a preview has shown, also for `delete`.
+//! - `write_plan` has the writes that turn one state into another, and `preview` prints them.
+//! - `revert_hints` guesses which revisions the user wants to undo.
+//! - `undo_capacity` finds out whether a change can be undone, also for `delete` and `import`.
+//! - `guarded_writer` writes only if the keys are unchanged since a preview, also for `delete`.
 
 mod comparison;
 pub(super) mod diff;
@@ -30,7 +30,7 @@ use raft_kv_client::{Client, ReadError};
 
 use crate::failure::{Failure, Outcome};
 
-/// The revision of the store. Fails if the user may not read the keys.
+/// Reads the newest revision of the store. Fails if the user may not read the keys.
 async fn newest_revision(client: &Client, keys: &KeyRange) -> Result<Revision, Failure> {
     let listed = client.range(keys.clone()).count_only().await?;
     Ok(listed.header.revision)

@@ -13,7 +13,7 @@ use super::undo::history_bytes;
 use crate::failure::Failure;
 use crate::spool::{Spool, SpoolReader};
 
-/// The most keys in one transaction.
+/// The maximum number of keys in one transaction.
 pub(super) const KEYS_MAX: usize = 10_000;
 /// The most bytes of keys and values in one transaction, unless it has a single key. Their encoding
 /// must fit into a request of 2 MiB.
@@ -30,9 +30,9 @@ pub(super) struct Counts {
     pub(super) deleted: u64,
     pub(super) skipped: u64,
     pub(super) transactions: u64,
-    /// The changed keys that lose a lease.
+    /// The number of changed keys that lose a lease.
     pub(super) unleased: u64,
-    /// What the writes add to the history.
+    /// The bytes that the writes add to the history.
     pub(super) history_bytes: u64,
 }
 
@@ -60,8 +60,8 @@ impl fmt::Display for Counts {
     }
 }
 
-/// Whether a plan leaves a key alone, because it could bring a lock back or take one away. A key
-/// that has only got a lease since is no lock, unless it was created again.
+/// Whether a plan skips a key, because writing it could recreate or release a lock. An existing key
+/// that was only attached to a lease later is no lock, unless it was recreated.
 pub(super) fn is_skipped(difference: &Difference) -> bool {
     difference.new_has_lease || (difference.old_has_lease && !difference.has_stayed)
 }
@@ -69,10 +69,11 @@ pub(super) fn is_skipped(difference: &Difference) -> bool {
 /// A write of a plan, and whether it is the first of a transaction.
 type Entry = (Step, bool);
 
+/// The writes of a revert or a sync, divided into transactions.
 pub(super) struct Plan {
     entries: Spool<Entry>,
     counts: Counts,
-    /// The size of the last transaction so far.
+    /// The number of keys in the transaction that is being filled.
     last_keys: usize,
     last_bytes: usize,
 }
@@ -144,7 +145,7 @@ impl Plan {
     }
 }
 
-/// The transactions of a plan that are not read yet.
+/// Reads the transactions of a plan, one at a time.
 pub(super) struct Transactions {
     entries: SpoolReader<Entry>,
     /// The first step of the next transaction.

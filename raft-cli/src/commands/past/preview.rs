@@ -20,7 +20,8 @@ pub(super) struct Preview<'a> {
 }
 
 impl Preview<'_> {
-    /// `piped` says how to print values if the output is not a terminal. Omitted ones stay so.
+    /// Creates an empty preview. `piped` is the format of values if the output is not a terminal.
+    /// Omitted values are also omitted at a terminal.
     pub(super) fn new(output: &mut Output, is_dry_run: bool, piped: Values) -> Preview<'_> {
         let values = if !output.is_terminal() || output.is_json() || piped == Values::Omitted {
             piped
@@ -53,7 +54,7 @@ impl Preview<'_> {
         };
         match self.values {
             Values::Whole => print(self.output)?,
-            // Otherwise, a file's name or content could hide or forge other lines.
+            // Escape the output, or a file's name or content could hide or forge other lines.
             _ => self.output.escaped(print)?,
         }
         Ok(())
@@ -75,7 +76,7 @@ pub(super) fn nothing_changed(mut failure: Failure) -> Failure {
     failure
 }
 
-/// What the last line of the output says.
+/// The result of a revert or a sync, which is the last line of its output.
 pub(super) struct Summary {
     /// The name of the change: "revert" or "sync".
     pub(super) action: &'static str,
@@ -107,7 +108,8 @@ impl Summary {
         self.print(output, &text, Some(revision))
     }
 
-    /// `revision` is that of the last write, if there was one.
+    /// Prints the summary as `text`, or as JSON. `revision` is the revision of the last write, if
+    /// any.
     pub(super) fn print(
         &self,
         output: &mut Output,

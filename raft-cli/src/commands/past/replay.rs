@@ -1,4 +1,5 @@
-//! Reads the changes of keys between two revisions. It is a watch that ends.
+//! Reads the changes of keys between two revisions. A replay is a watch that ends at a given
+//! revision.
 
 use std::time::Duration;
 
@@ -6,9 +7,10 @@ use raft_kv_client::api::{KeyRange, Revision};
 use raft_kv_client::{Client, Update, Watch, WatchError};
 use tokio::time::timeout;
 
-/// How long to wait for the watch before checking that the cluster still answers.
+/// How long to wait for the watch before checking that the cluster still responds.
 const CHECK_INTERVAL: Duration = Duration::from_millis(200);
 
+/// A watch of past changes that ends at the revision `last`.
 pub(super) struct Replay {
     client: Client,
     watch: Watch,
@@ -31,7 +33,8 @@ impl Replay {
         }
 
         let watch = watch.await?;
-        // Unless the last revision has changed the keys, only a report of progress shows the end.
+        // Unless the last revision has changed the keys, only a progress notification shows the
+        // end.
         watch.request_progress(last);
         Ok(Replay {
             client: client.clone(),

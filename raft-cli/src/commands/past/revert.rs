@@ -1,4 +1,4 @@
-//! `revert`.
+//! The `revert` command: rolls keys back to an earlier revision.
 //!
 //! It compares the newest revision with the target, and prints the differences as a preview. They
 //! become a [`Plan`], which is all that is written later. The [`Writer`] writes the plan only while
@@ -87,11 +87,14 @@ async fn revert_keys(context: &mut Context, args: &RevertArgs) -> Outcome {
         keys.clone(),
         args.if_unchanged_since.unwrap_or(previewed),
     );
-    let checked = writer.check_unchanged_until(previewed).await;
-    checked.map_err(nothing_changed)?;
+    writer
+        .check_unchanged_until(previewed)
+        .await
+        .map_err(nothing_changed)?;
 
-    let plan = preview(context, args, previewed).await;
-    let plan = plan.map_err(|failure| preview_failure(failure, args))?;
+    let plan = preview(context, args, previewed)
+        .await
+        .map_err(|failure| preview_failure(failure, args))?;
     let counts = plan.counts();
     explain(context, args, counts, previewed);
     let mut summary = Summary {
@@ -112,7 +115,7 @@ async fn revert_keys(context: &mut Context, args: &RevertArgs) -> Outcome {
         return summary.print(&mut context.output, &format!("would {counts}"), None);
     }
 
-    // Otherwise, a missing right could stop the revert half way.
+    // Check permissions first, so that a missing one cannot stop the revert halfway.
     if counts.transactions > 1 {
         writer.check_rights().await?;
     }
@@ -126,7 +129,7 @@ async fn revert_keys(context: &mut Context, args: &RevertArgs) -> Outcome {
     carry_out(context, args, writer, plan, summary).await
 }
 
-/// Writes the plan, and says how to go on or back.
+/// Writes the plan, and prints how to undo the revert or, after a failure, how to resume it.
 async fn carry_out(
     context: &mut Context,
     args: &RevertArgs,
@@ -207,7 +210,7 @@ fn preview_failure(failure: Failure, args: &RevertArgs) -> Failure {
     failure
 }
 
-/// Says what the list of the preview does not show.
+/// Prints notes on effects that the preview does not show, such as lost leases or atomicity.
 fn explain(context: &Context, args: &RevertArgs, counts: Counts, previewed: Revision) {
     if counts.skipped > 0 {
         note(
@@ -235,7 +238,8 @@ fn explain(context: &Context, args: &RevertArgs, counts: Counts, previewed: Revi
     }
 }
 
-/// Says what the user may have mistyped: the revision, or the keys.
+/// Explains a revert without differences, by what the user may have mistyped: the revision, or the
+/// keys.
 async fn explain_no_difference(
     context: &Context,
     args: &RevertArgs,
@@ -259,7 +263,7 @@ async fn explain_no_difference(
     Ok(())
 }
 
-/// A bar for standard error, if that is a terminal and the revert takes a while.
+/// Creates the progress bar of a revert. It is hidden unless the revert takes several transactions.
 fn progress_bar(counts: Counts) -> ProgressBar {
     if counts.transactions > 1 {
         progress::keys("writing", counts.written())
@@ -286,7 +290,7 @@ async fn write(
 
 /// Adds to a failure how far the revert has come, and how to go on.
 fn write_failure(mut failure: Failure, counts: Counts, written: u64, hint: String) -> Failure {
-    // The transaction without an answer may have been applied too.
+    // The transaction without a response may have been applied too.
     let at_least = if failure.exit == Exit::Unknown {
         "at least "
     } else {
@@ -300,8 +304,9 @@ fn write_failure(mut failure: Failure, counts: Counts, written: u64, hint: Strin
     failure.after_writing(written).hint(hint)
 }
 
-/// The command has neither --yes nor --if-unchanged-since. With the first, the user would not see
-/// what others have written. The second would fail at the writes of this revert.
+/// Builds the hint for resuming a failed revert. The suggested command omits --yes, so that the
+/// user sees what others have written, and --if-unchanged-since, which this revert's own writes
+/// would violate.
 async fn continuation_hint(context: &Context, args: &RevertArgs) -> String {
     let to = args.to;
     if is_compacted(context, to).await {

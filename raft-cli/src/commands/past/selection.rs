@@ -1,4 +1,4 @@
-//! The keys that a command is about: one key, a prefix, or all.
+//! The arguments that select the keys of `history`, `diff` and `revert`: one key, a prefix, or all.
 
 use std::ffi::OsString;
 
@@ -36,7 +36,7 @@ impl Selection {
         self.prefix.as_ref().is_some_and(|prefix| prefix.is_empty())
     }
 
-    /// Says what to type instead, after a command has found nothing.
+    /// Prints a hint on what to type instead, after a command has found nothing.
     pub(super) fn note_no_match(&self) {
         note_no_match(&self.keys());
     }

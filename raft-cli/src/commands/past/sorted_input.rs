@@ -17,9 +17,9 @@ const SORTED_BYTES_MAX: usize = 64 << 20;
 /// The approximate memory for sorting a key, without the key and its value.
 const SORTED_OVERHEAD_BYTES: usize = 160;
 
-/// The selected keys of an input.
+/// The selected keys of a file or directory, in byte order.
 pub(super) struct SortedInput {
-    /// Sorted by key, each key once.
+    /// The selected records, sorted by key and without duplicates.
     pub(super) records: SpoolReader<Put>,
     /// The number of records without a lease.
     pub(super) unleased: u64,

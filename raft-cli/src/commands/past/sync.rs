@@ -53,13 +53,16 @@ async fn sync_keys(context: &mut Context, request: &SyncRequest<'_>, keys: KeyRa
     let approved = request.if_unchanged_since.unwrap_or(previewed);
     check_exists(approved, previewed)?;
     let mut writer = Writer::new(client.clone(), keys.clone(), approved);
-    let checked = writer.check_unchanged_until(previewed).await;
-    checked.map_err(nothing_changed)?;
+    writer
+        .check_unchanged_until(previewed)
+        .await
+        .map_err(nothing_changed)?;
 
     let comparison = Comparison::new(State::at(&client, &keys, previewed), target);
-    let plan = preview(context, request, comparison).await;
     // A closed output counts as success, which a pipeline would take for "no drift".
-    let plan = plan.map_err(|failure| failure.if_output_closed("nothing was changed"))?;
+    let plan = preview(context, request, comparison)
+        .await
+        .map_err(|failure| failure.if_output_closed("nothing was changed"))?;
     let counts = plan.counts();
     check_atomic(counts)?;
 
@@ -142,7 +145,7 @@ async fn preview(
     request: &SyncRequest<'_>,
     mut comparison: Comparison,
 ) -> Result<Plan, Failure> {
-    // People also read the logs of a pipeline.
+    // Print diffs even without a terminal, because people read the logs of a CI pipeline.
     let values = if request.hides_values {
         Values::Omitted
     } else {
@@ -181,7 +184,7 @@ fn check_atomic(counts: Counts) -> Outcome {
     Err(Failure::new(Exit::Refused, message).hint("sync a part at a time: a subdirectory with its own prefix, or a file with a longer --prefix"))
 }
 
-/// Ends a dry run that has found differences.
+/// Prints the summary of a dry run that has found differences, and fails with exit status 4.
 fn report_drift(context: &mut Context, request: &SyncRequest<'_>, summary: &Summary) -> Outcome {
     let mut options = format!("--sync --yes --if-unchanged-since {}", summary.previewed);
     if request.hides_values {

@@ -2,7 +2,7 @@
 //!
 //! The history has a limit, so a large change can push out the revision before it. Nodes discard
 //! history in the background, and a read right after the change may still succeed. So a command
-//! compares sizes before it writes, and names a way back only if the change fits.
+//! compares sizes before it writes, and suggests `revert` only if the change fits.
 
 use std::time::Duration;
 
@@ -23,7 +23,7 @@ pub(crate) fn history_bytes(key_bytes: usize, value_bytes: usize) -> u64 {
     (2 * key_bytes + value_bytes + OVERHEAD_BYTES) as u64
 }
 
-/// How much the history can take before a member may discard the current revision.
+/// How many bytes the history can take before a member may discard the current revision.
 pub(crate) struct Capacity {
     pub(crate) bytes: u64,
     /// The size of all data. None if it is hidden from this user.
@@ -52,7 +52,7 @@ impl Capacity {
             .map_or(largest, |bytes| largest.min(bytes.saturating_mul(2)))
     }
 
-    /// Returns whether a change of this size fits.
+    /// Returns whether a change of `bytes` fits into the history. Otherwise prints a warning.
     pub(crate) fn fits_or_warn(&self, bytes: u64) -> bool {
         if bytes > self.bytes {
             note(
@@ -62,8 +62,9 @@ impl Capacity {
         bytes <= self.bytes
     }
 
-    /// Returns whether a change is known to fit. `measure` may have to read gigabytes, only for a
-    /// warning. So it gets one time limit for all its requests together.
+    /// Returns whether a change is known to fit into the history, and otherwise prints a warning.
+    /// `measure` may have to read gigabytes, only for a warning. So it gets one time limit for all
+    /// its requests together.
     pub(crate) async fn measure_or_warn(
         &self,
         time_limit: Duration,
@@ -71,7 +72,7 @@ impl Capacity {
     ) -> bool {
         let reason = match timeout(time_limit, measure).await {
             Ok(Ok(bytes)) => return self.fits_or_warn(bytes),
-            // A missing right to read, or a damaged value, must not prevent the change.
+            // A missing read permission, or a corrupt value, must not prevent the change.
             Ok(Err(failure)) => failure.message,
             Err(_) => "that takes longer than --timeout".to_owned(),
         };
@@ -81,7 +82,8 @@ impl Capacity {
     }
 }
 
-/// Whether the cluster says that a revision is gone. Others may have compacted it meanwhile.
+/// Whether the cluster reports a revision as compacted. Other clients may have compacted it
+/// meanwhile.
 pub(crate) async fn is_compacted(context: &Context, revision: Revision) -> bool {
     let client = context.client().timeout(context.status_timeout());
     let read = client.range(raw::NO_KEYS).at(revision).await;
@@ -91,7 +93,7 @@ pub(crate) async fn is_compacted(context: &Context, revision: Revision) -> bool 
     )
 }
 
-/// The command that brings keys back to a revision.
+/// Formats the `revert` command line that restores `keys` to the revision `to`.
 pub(crate) fn revert_command(context: &Context, keys: &KeyRange, to: Revision) -> String {
     context.command_line("revert", keys, &format!("--to {to}"))
 }

@@ -3,9 +3,10 @@
 //! Each transaction has one condition: no selected key was created, changed or deleted after a
 //! revision. At first that is the revision of the preview, and then that of the last transaction.
 //!
-//! The store decides this from its newest history, and says no if that is too short. This happens
-//! in a busy cluster while a person reads the preview. A watch has the longer history on disk. If
-//! it finds no change, the writer tries again with the revision that the watch has reached.
+//! The store decides this from its newest history, and fails the condition if that is too short.
+//! This happens in a busy cluster while a person reads the preview. A watch has the longer history
+//! on disk. If it finds no change, the writer tries again with the revision that the watch has
+//! reached.
 
 use raft_kv_client::api::{Condition, Event, KeyRange, Revision, Step, StepReply};
 use raft_kv_client::{Client, WatchError};
@@ -20,15 +21,17 @@ const ATTEMPTS_MAX: u32 = 5;
 const PREVIEW_HINT: &str =
     "run the command again for a new preview, without any --if-unchanged-since";
 
+/// Writes transactions on the condition that no other client has changed `keys` since the preview.
 pub(crate) struct Writer {
     client: Client,
     keys: KeyRange,
-    /// Up to this revision, nobody else has changed the keys since the preview.
+    /// The revision up to which no other client has changed the keys since the preview.
     checked: Revision,
 }
 
 impl Writer {
-    /// `client` needs a time limit for each request, and no deadline.
+    /// Creates a writer for keys that were previewed at the revision `previewed`. `client` needs a
+    /// time limit for each request, and no deadline.
     pub(crate) fn new(client: Client, keys: KeyRange, previewed: Revision) -> Writer {
         Writer {
             client,
@@ -37,14 +40,15 @@ impl Writer {
         }
     }
 
-    /// After a successful write, its revision.
+    /// The revision of the last transaction, if it has succeeded.
     pub(crate) fn revision(&self) -> Revision {
         self.checked
     }
 
     /// Fails unless the user may write all selected keys. Changes nothing.
     pub(crate) async fn check_rights(&self) -> Outcome {
-        // Without a condition this branch never runs, but the store checks the rights of both.
+        // Without a condition this branch never runs, but the store checks the permissions of both
+        // branches.
         let probe = self
             .client
             .transaction()
@@ -53,7 +57,7 @@ impl Writer {
         Ok(())
     }
 
-    /// Executes the steps at one revision.
+    /// Executes `steps` in one transaction, unless another client has changed the keys.
     pub(crate) async fn write(&mut self, steps: &[Step]) -> Result<Vec<StepReply>, Failure> {
         for _ in 0..ATTEMPTS_MAX {
             let unchanged = Condition::unchanged_since(self.keys.clone(), self.checked);
@@ -74,7 +78,7 @@ impl Writer {
         Err(Failure::new(Exit::Unavailable, message).hint("try again when there are fewer writes"))
     }
 
-    /// Fails if somebody else has changed the keys, up to a revision.
+    /// Fails if another client has changed the keys since the preview, up to the revision `last`.
     pub(crate) async fn check_unchanged_until(&mut self, last: Revision) -> Outcome {
         if last <= self.checked {
             return Ok(());

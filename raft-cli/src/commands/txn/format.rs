@@ -1,6 +1,6 @@
 //! Parses a transaction from JSON.
 //!
-//! Unknown and repeated fields are errors, which name their place. A condition with a typing
+//! Unknown and repeated fields are errors, which name their position. A condition with a typing
 //! mistake must not be ignored, because then the transaction would run without it.
 
 use std::num::NonZeroU64;
@@ -12,7 +12,7 @@ use raft_kv_api::{
 };
 use serde::Deserialize;
 
-use super::strict::{Object, Optional};
+use super::strict::{NonNullOption, StrictObject};
 use crate::key_file::JsonBytes;
 use crate::values::{key_range, parse_lease_id};
 
@@ -22,7 +22,7 @@ pub(crate) fn parse(text: &[u8]) -> Result<Transaction, String> {
     let parsed = serde_path_to_error::deserialize(&mut json);
     let JsonTransaction(transaction) = parsed.map_err(|error| {
         if error.inner().is_data() {
-            // It may quote the name of a field, which must not control the terminal.
+            // The error may quote the name of a field, which must not control the terminal.
             escape_json(error.to_string())
         } else {
             not_json(error.inner())
@@ -38,7 +38,7 @@ fn not_json(error: &serde_json::Error) -> String {
 }
 
 #[derive(Deserialize)]
-#[serde(try_from = "Object<TransactionFields>")]
+#[serde(try_from = "StrictObject<TransactionFields>")]
 struct JsonTransaction(Transaction);
 
 #[derive(Default, Deserialize)]
@@ -51,17 +51,23 @@ struct TransactionFields {
     otherwise: Vec<JsonStep>,
 }
 
-impl TryFrom<Object<TransactionFields>> for JsonTransaction {
+impl TryFrom<StrictObject<TransactionFields>> for JsonTransaction {
     type Error = &'static str;
 
-    fn try_from(Object(fields): Object<TransactionFields>) -> Result<Self, Self::Error> {
+    fn try_from(
+        StrictObject(fields): StrictObject<TransactionFields>,
+    ) -> Result<Self, Self::Error> {
         let transaction = Transaction {
-            conditions: fields.conditions.into_iter().map(|it| it.0).collect(),
-            then: fields.then.into_iter().map(|it| it.0).collect(),
-            otherwise: fields.otherwise.into_iter().map(|it| it.0).collect(),
+            conditions: fields
+                .conditions
+                .into_iter()
+                .map(|condition| condition.0)
+                .collect(),
+            then: fields.then.into_iter().map(|step| step.0).collect(),
+            otherwise: fields.otherwise.into_iter().map(|step| step.0).collect(),
         };
 
-        // It would do nothing, so it is probably a mistake.
+        // An empty transaction does nothing, so it is probably a mistake.
         if transaction == Transaction::default() {
             return Err("the transaction is empty");
         }
@@ -70,26 +76,26 @@ impl TryFrom<Object<TransactionFields>> for JsonTransaction {
 }
 
 #[derive(Deserialize)]
-#[serde(try_from = "Object<ConditionFields>")]
+#[serde(try_from = "StrictObject<ConditionFields>")]
 struct JsonCondition(Condition);
 
 #[derive(Default, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 struct ConditionFields {
-    key: Optional<JsonBytes>,
-    is: Optional<String>,
-    value: Optional<JsonBytes>,
-    create_revision: Optional<u64>,
-    mod_revision: Optional<u64>,
-    version: Optional<u64>,
-    lease: Optional<JsonLease>,
-    exists: Optional<bool>,
+    key: NonNullOption<JsonBytes>,
+    is: NonNullOption<String>,
+    value: NonNullOption<JsonBytes>,
+    create_revision: NonNullOption<u64>,
+    mod_revision: NonNullOption<u64>,
+    version: NonNullOption<u64>,
+    lease: NonNullOption<JsonLease>,
+    exists: NonNullOption<bool>,
 }
 
-impl TryFrom<Object<ConditionFields>> for JsonCondition {
+impl TryFrom<StrictObject<ConditionFields>> for JsonCondition {
     type Error = String;
 
-    fn try_from(Object(mut fields): Object<ConditionFields>) -> Result<Self, String> {
+    fn try_from(StrictObject(mut fields): StrictObject<ConditionFields>) -> Result<Self, String> {
         let JsonBytes(key) = fields.key.take().ok_or("\"key\" is missing")?;
         if key.is_empty() {
             return Err("\"key\" must not be empty".into());
@@ -124,32 +130,32 @@ impl TryFrom<Object<ConditionFields>> for JsonCondition {
 const ONE_COMPARISON: &str = r#"give exactly one of "value", "create_revision", "mod_revision", "version", "lease" and "exists""#;
 
 #[derive(Deserialize)]
-#[serde(try_from = "Object<StepFields>")]
+#[serde(try_from = "StrictObject<StepFields>")]
 struct JsonStep(Step);
 
 /// The fields of all kinds of steps. An untagged enum would not say what is wrong with a step.
 #[derive(Default, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 struct StepFields {
-    put: Optional<JsonBytes>,
-    delete: Optional<JsonBytes>,
-    get: Optional<JsonBytes>,
-    txn: Optional<JsonTransaction>,
-    value: Optional<JsonBytes>,
-    lease: Optional<JsonLease>,
-    prev: Optional<bool>,
-    prefix: Optional<bool>,
-    to: Optional<JsonBytes>,
-    limit: Optional<NonZeroU64>,
-    keys_only: Optional<bool>,
-    count: Optional<bool>,
-    reverse: Optional<bool>,
+    put: NonNullOption<JsonBytes>,
+    delete: NonNullOption<JsonBytes>,
+    get: NonNullOption<JsonBytes>,
+    txn: NonNullOption<JsonTransaction>,
+    value: NonNullOption<JsonBytes>,
+    lease: NonNullOption<JsonLease>,
+    prev: NonNullOption<bool>,
+    prefix: NonNullOption<bool>,
+    to: NonNullOption<JsonBytes>,
+    limit: NonNullOption<NonZeroU64>,
+    keys_only: NonNullOption<bool>,
+    count: NonNullOption<bool>,
+    reverse: NonNullOption<bool>,
 }
 
-impl TryFrom<Object<StepFields>> for JsonStep {
+impl TryFrom<StrictObject<StepFields>> for JsonStep {
     type Error = String;
 
-    fn try_from(Object(mut fields): Object<StepFields>) -> Result<Self, String> {
+    fn try_from(StrictObject(mut fields): StrictObject<StepFields>) -> Result<Self, String> {
         let step = fields.take_step()?;
         match fields.left_over() {
             None => Ok(Self(step)),
@@ -199,12 +205,15 @@ impl StepFields {
             }
             (false, None) => Ok(KeyRange::Key(key)),
             (true, None) => Ok(KeyRange::Prefix(key)),
-            (false, Some(JsonBytes(to))) => key_range(key, Some(to)).map_err(|it| it.message),
+            (false, Some(JsonBytes(to))) => {
+                key_range(key, Some(to)).map_err(|failure| failure.message)
+            }
             (true, Some(_)) => Err("\"prefix\" and \"to\" cannot be combined".into()),
         }
     }
 
-    /// A field that was not taken, because it belongs to another kind of step.
+    /// Names a field that is still set after `take_step`, because it belongs to another kind of
+    /// step.
     fn left_over(&self) -> Option<&'static str> {
         let fields = [
             ("delete", self.delete.is_some()),
@@ -225,7 +234,7 @@ impl StepFields {
     }
 }
 
-/// A string, because that is how the commands print the ids of leases. A number could be taken for
+/// A lease id in JSON. It must be a string, as the commands print it. A number could be taken for
 /// the decimal id of another lease.
 #[derive(Deserialize)]
 #[serde(try_from = "String")]

@@ -1,4 +1,4 @@
-//! `txn`.
+//! The `txn` command: runs a transaction that is given as JSON.
 
 mod format;
 mod strict;
@@ -69,7 +69,7 @@ pub(crate) struct TxnArgs {
 
 pub(super) async fn txn(context: &mut Context, args: TxnArgs) -> Outcome {
     let file = args.file.unwrap_or_else(|| "-".into());
-    // Otherwise, the error would be about a missing file with a strange name.
+    // Detect JSON in the argument, or the error would be about a missing file with a strange name.
     if file.as_encoded_bytes().starts_with(b"{") {
         let message = "the transaction is read from a file or standard input, not from an argument";
         let hint = if context.is_shell {
@@ -128,7 +128,7 @@ pub(super) async fn txn(context: &mut Context, args: TxnArgs) -> Outcome {
         else_uses_lease
     };
     let printed = match lease {
-        // Only the branch that did not run would have used it.
+        // Only the branch that did not run would have used the lease.
         Some(lease) if !uses_lease => {
             revoke_unused(context, lease).await;
             print(context, &done, None)
@@ -136,7 +136,8 @@ pub(super) async fn txn(context: &mut Context, args: TxnArgs) -> Outcome {
         lease => print(context, &done, lease),
     };
 
-    // Before the result of printing, because a closed pipe would count as success.
+    // Check the conditions before the result of printing, because a closed pipe would count as
+    // success.
     if args.exit_code && !done.succeeded {
         let message = "a condition does not hold, so the branch `else` ran";
         return Err(Failure::new(Exit::ConditionFailed, message).answered());
@@ -144,7 +145,7 @@ pub(super) async fn txn(context: &mut Context, args: TxnArgs) -> Outcome {
     printed
 }
 
-/// The lease ids of the puts that name no lease.
+/// Returns the `lease` fields of all puts that name no lease, including nested puts.
 fn unbound(steps: &mut [Step]) -> Vec<&mut LeaseId> {
     let mut all = vec![];
     for step in steps {
@@ -160,7 +161,7 @@ fn unbound(steps: &mut [Step]) -> Vec<&mut LeaseId> {
     all
 }
 
-/// Prints the results. `lease` is the new lease of `--ttl`.
+/// Prints the reply of a transaction. `lease` is the new lease of `--ttl`.
 fn print(context: &mut Context, done: &Transacted, lease: Option<Lease>) -> Outcome {
     // The lease must outlive this command, so it is not revoked here.
     let lease = lease.map(|lease| (lease.ttl(), lease.into_id()));

@@ -1,4 +1,5 @@
-//! Refuses two things that serde's derive accepts: a list for a struct, and `null` for an option.
+//! Deserializers that reject two things that serde's derive accepts: a list for a struct, and
+//! `null` for an option.
 
 use std::fmt;
 use std::marker::PhantomData;
@@ -7,10 +8,10 @@ use serde::de::value::MapAccessDeserializer;
 use serde::de::{MapAccess, Visitor};
 use serde::{Deserialize, Deserializer};
 
-/// A struct whose fields must have names.
-pub(super) struct Object<T>(pub(super) T);
+/// Deserializes a struct only from a JSON object, and not from a list.
+pub(super) struct StrictObject<T>(pub(super) T);
 
-impl<'de, T: Deserialize<'de>> Deserialize<'de> for Object<T> {
+impl<'de, T: Deserialize<'de>> Deserialize<'de> for StrictObject<T> {
     fn deserialize<D: Deserializer<'de>>(json: D) -> Result<Self, D::Error> {
         json.deserialize_map(ObjectVisitor(PhantomData)).map(Self)
     }
@@ -30,11 +31,11 @@ impl<'de, T: Deserialize<'de>> Visitor<'de> for ObjectVisitor<T> {
     }
 }
 
-/// A field that may be absent, but not `null`. A script writes that when it has failed to get a
+/// A field that may be absent, but not `null`. A script writes `null` when it has failed to get a
 /// value, such as a lease.
-pub(super) struct Optional<T>(Option<T>);
+pub(super) struct NonNullOption<T>(Option<T>);
 
-impl<T> Optional<T> {
+impl<T> NonNullOption<T> {
     pub(super) fn take(&mut self) -> Option<T> {
         self.0.take()
     }
@@ -44,13 +45,13 @@ impl<T> Optional<T> {
     }
 }
 
-impl<T> Default for Optional<T> {
+impl<T> Default for NonNullOption<T> {
     fn default() -> Self {
         Self(None)
     }
 }
 
-impl<'de, T: Deserialize<'de>> Deserialize<'de> for Optional<T> {
+impl<'de, T: Deserialize<'de>> Deserialize<'de> for NonNullOption<T> {
     fn deserialize<D: Deserializer<'de>>(json: D) -> Result<Self, D::Error> {
         Ok(Self(Some(T::deserialize(json)?)))
     }

@@ -25,15 +25,15 @@ pub struct Cluster {
     processes: BTreeMap<u64, Child>,
     network: Arc<Network>,
     dir: TempDir,
-    /// Bound, but not listening. They keep the ports of dead hosts from being given to others.
+    /// Sockets that are bound but not listening, so that the ports of dead hosts are not reused.
     _reserved: Vec<TcpSocket>,
 }
 
 #[derive(Default)]
 struct Network {
-    /// 0 for none.
+    /// The id of the isolated host, or 0 if there is none.
     isolated: AtomicU64,
-    /// By the id of the sender.
+    /// The number of packets that each host has sent or acknowledged, by host id.
     packets: [AtomicU64; HOSTS as usize + 1],
 }
 
@@ -152,7 +152,8 @@ impl Link {
         }
     }
 
-    /// As in a real partition, the connection falls silent, and old data may arrive afterwards.
+    /// Copies packets, and holds them while either host is isolated. As in a real partition, old
+    /// data may arrive afterwards.
     async fn copy(&self, mut from: ReadHalf<'_>, mut to: WriteHalf<'_>) -> io::Result<()> {
         let mut packet = [0; 1460];
         while let count @ 1.. = from.read(&mut packet).await? {

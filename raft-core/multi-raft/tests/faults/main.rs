@@ -16,7 +16,7 @@ use cluster::Cluster;
 const GROUPS: u64 = 1000;
 const MOVED_GROUPS: u64 = 200;
 
-/// What the only writer of a counter knows about it.
+/// The state of a counter's only writer, with which it detects lost and duplicated writes.
 #[derive(Default)]
 struct Counter {
     group: u64,
@@ -39,11 +39,11 @@ impl Counter {
         self.check(client.get(self.group).await.unwrap(), self.seen);
     }
 
-    fn check(&mut self, count: u64, least: u64) {
+    fn check(&mut self, count: u64, expected_min: u64) {
         let group = self.group;
         assert!(
-            count >= least,
-            "group {group} has lost a write: {count} < {least}"
+            count >= expected_min,
+            "group {group} has lost a write: {count} < {expected_min}"
         );
         assert!(
             count <= self.attempts,
@@ -127,7 +127,7 @@ async fn check_idle_costs(cluster: &Cluster, client: &Client) {
 }
 
 #[tokio::test]
-async fn a_thousand_groups_lose_nothing() {
+async fn a_thousand_groups_lose_no_acknowledged_write_under_faults() {
     let seed = std::env::var("RAFT_SEED").map_or(1, |seed| seed.parse().unwrap());
     println!("RAFT_SEED={seed}");
     fastrand::seed(seed);

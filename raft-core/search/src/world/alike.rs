@@ -7,7 +7,7 @@ use crate::tables::hash_of;
 
 use super::{Bounds, NODES_MAX, NONE, Reduced, State, World};
 
-/// A way to exchange nodes.
+/// A permutation of the node ids.
 pub(super) struct Alike {
     /// The new position of each node.
     places: Vec<usize>,
@@ -88,8 +88,9 @@ impl World {
     /// `stepped_down` adds the states in which some leaders have stepped down, because the
     /// properties demand more of a leader.
     pub fn sights(&self, state: &State, stepped_down: bool) -> Vec<u64> {
-        let leading = (0..self.members.len()).filter(|&at| self.facts(state, at).leads());
-        let leading = leading.fold(0, |mask, at| mask | 1_u32 << at);
+        let leading = (0..self.members.len())
+            .filter(|&at| self.facts(state, at).leads())
+            .fold(0, |mask, at| mask | 1_u32 << at);
         let mut masks = vec![leading];
         if stepped_down {
             masks = (0..=leading).filter(|mask| mask & !leading == 0).collect();

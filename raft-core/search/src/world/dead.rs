@@ -19,7 +19,7 @@ impl World {
         self.reduced == Reduced::Yes && still && self.bounds.rollback.is_none()
     }
 
-    /// What nodes forget, because its effects can happen without it too.
+    /// The part of their state that nodes forget, because its effects can happen without it too.
     pub(super) fn forgets(&self) -> Forgets {
         Forgets {
             leaders_voice: self.reduced == Reduced::Yes,
@@ -52,7 +52,7 @@ impl World {
         }
     }
 
-    /// Whether it is a response to an earlier boot, term or campaign.
+    /// Whether a message is a response to an earlier boot, term or campaign.
     fn is_dead_answer(&self, nodes: &[u32], number: u32) -> bool {
         let message = self.messages.facts(number);
         let to = &self.nodes.facts(nodes[message.to]).facts;
@@ -65,7 +65,7 @@ impl World {
             _ if message.request == OUTDATED || message.term < term => true,
             // A response with this term can arrive at any time anyway.
             _ if hearsay && message.term > term => true,
-            // A refused candidate does the same as one that is still waiting.
+            // A rejected candidate does the same as one that is still waiting.
             Kind::Vote if hearsay && message.refusal => true,
             Kind::Vote => message.term == term && to.campaign != Some(message.request.number),
             // Nobody leads a former term again.
@@ -76,8 +76,8 @@ impl World {
         }
     }
 
-    /// Whether the core does nothing but answer when this message arrives now, and nobody waits for
-    /// the answer.
+    /// Whether the core does nothing but respond when this message arrives now, and nobody waits
+    /// for the response.
     fn is_idle(&mut self, nodes: &[u32], number: u32) -> bool {
         let message = self.messages.facts(number);
         let to = nodes[message.to];

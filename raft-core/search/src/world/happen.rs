@@ -1,4 +1,4 @@
-//! What can happen in a state, and the states that follow.
+//! The actions that are possible in a state, and the states that follow from them.
 
 use raft_core::{RoleName, Term};
 
@@ -23,7 +23,7 @@ impl World {
                     .map(|stays| Action::Deliver { message, stays }),
             );
 
-            // Otherwise, messages stay in flight until there are too many.
+            // With all reductions, messages stay in flight until there are too many.
             if self.reduced != Reduced::Yes {
                 actions.push(Action::Lose { message });
             }
@@ -47,9 +47,9 @@ impl World {
         }
         actions.extend(node.awaited.iter().map(|&voter| Action::Survey(at, voter)));
 
-        // Otherwise, followers have never heard a leader. A leader counts as silent exactly when
-        // this matters: before an action that only a follower can take, and before it counts its
-        // own entries.
+        // With all reductions, followers have never heard a leader. A leader counts as silent
+        // exactly when this matters: before an action that only a follower can take, and before it
+        // counts its own entries.
         let steps_down = node.leads() && node.jobs > 0;
         if steps_down || self.reduced != Reduced::Yes && (node.leads() || node.sticks) {
             actions.push(Action::Silence(at));
@@ -347,7 +347,7 @@ impl World {
         draft.messages.retain(others);
 
         let after = &self.nodes.facts(draft.nodes[at]).facts.status;
-        // A refused node has at least learned a later term. But this can happen in other ways too.
+        // A rejected node has at least learned a later term. But this can happen in other ways too.
         Ok(after.role == RoleName::Candidate
             || after.role == RoleName::Leader
             || after.term > term && !self.hearsay())

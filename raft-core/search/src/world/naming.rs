@@ -15,7 +15,7 @@ pub(super) const OUTDATED: RequestId = RequestId {
     number: 0,
 };
 
-/// What has happened to the requests of a node.
+/// The reason why the requests of a node get new ids.
 #[derive(Clone, Copy)]
 pub(super) enum Renaming<'a> {
     Restarted,
@@ -36,8 +36,8 @@ impl Renaming<'_> {
 }
 
 impl World {
-    /// Renames the requests of the node `asker` in messages and in other nodes. Its own step has
-    /// already renamed them in its state.
+    /// Renames the requests of the node `requester` in messages and in other nodes. Its own step
+    /// has already renamed them in its state.
     pub(super) fn rename(&mut self, draft: &mut Draft, asker: usize, renaming: Renaming<'_>) {
         for message in &mut draft.messages {
             *message = self.rename_message(*message, asker, renaming);

@@ -1,4 +1,4 @@
-//! What access control refuses.
+//! The "permission denied" error of access control.
 
 use std::fmt;
 
@@ -12,15 +12,15 @@ use crate::{KeyRange, LeaseId};
 pub struct Denied {
     /// The user. Empty for connections without TLS.
     pub user: String,
-    /// What the user asked for. It contains only what the request contained.
+    /// The denied action. It reveals only data that the request itself contained.
     pub action: DeniedAction,
 }
 
-/// Something that a user asked for.
+/// The action that access control has denied to a user.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum DeniedAction {
-    /// Anything: the cluster does not know the user.
+    /// Any request, because the cluster does not know the user.
     Anything,
     /// Reading keys.
     Read(Box<KeyRange>),
@@ -30,7 +30,7 @@ pub enum DeniedAction {
     UseLease(LeaseId),
     /// Revoking a lease, which deletes its keys.
     RevokeLease(LeaseId),
-    /// Something that only admins may do.
+    /// An administrative request, which only admins may send.
     Administer,
     /// Changing users, roles and grants.
     ChangeAccess,
@@ -70,8 +70,8 @@ impl fmt::Display for DeniedAction {
 pub struct WouldRefuse {
     /// The most recent request that would have been denied.
     pub last: Denied,
-    /// The time since the most recent such request, in milliseconds.
+    /// The time since the request in `last`, in milliseconds.
     pub ago_ms: u64,
-    /// The number of these requests, as this node counts them.
+    /// The number of requests that would have been denied, as counted by the responding node.
     pub count: u64,
 }

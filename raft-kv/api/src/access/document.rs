@@ -25,22 +25,22 @@ pub struct Access {
     /// Whether authentication is enabled, so that users may do only what their grants allow.
     /// Otherwise every client has full access, except that only admins may change this document.
     pub closed: bool,
-    /// The users. `admin` needs no entry, but may have tokens.
+    /// The users by name. `admin` needs no entry, but may have tokens.
     pub users: BTreeMap<String, User>,
-    /// Roles, whose grants several users share.
+    /// The roles by name. Several users can share the grants of a role.
     pub roles: BTreeMap<String, Role>,
     /// The names of removed users. Their certificates would still be valid, so a new user with such
     /// a name can only use tokens.
     pub removed: BTreeSet<String>,
 }
 
-/// A user.
+/// A user in the access document, with its permissions, roles, tokens and storage quota.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct User {
     /// The user's own permissions.
     #[serde(deserialize_with = "packed::list")]
     pub grants: Vec<KeyGrant>,
-    /// Roles, whose grants the user has too.
+    /// The names of the user's roles. The user also has the grants of these roles.
     pub roles: BTreeSet<String>,
     /// Tokens, which authenticate the user without a client certificate.
     #[serde(deserialize_with = "packed::list")]
@@ -65,13 +65,13 @@ pub struct Role {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[doc(alias = "permission")]
 pub struct KeyGrant {
-    /// What is allowed.
+    /// Whether the grant allows reading, writing or both.
     pub rights: Rights,
-    /// The keys.
+    /// The keys that the grant covers.
     pub keys: KeyRange,
 }
 
-/// What a grant allows.
+/// The operations that a grant allows: read, write or both.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Rights {
     /// Reading, counting, comparing and watching keys.
@@ -83,7 +83,8 @@ pub enum Rights {
 }
 
 impl KeyGrant {
-    /// Parses `r:`, `w:` or `rw:` and [keys](KeyRange::parse).
+    /// Parses a grant such as `rw:/app/*`: `r:`, `w:` or `rw:`, followed by a [key
+    /// range](KeyRange::parse).
     #[must_use]
     pub fn parse(text: &[u8]) -> Option<Self> {
         let (rights, keys) = match text {
@@ -92,7 +93,10 @@ impl KeyGrant {
             [b'w', b':', keys @ ..] => (Rights::Write, keys),
             _ => return None,
         };
-        let keys = (!keys.is_empty()).then(|| KeyRange::parse(keys))?;
+        if keys.is_empty() {
+            return None;
+        }
+        let keys = KeyRange::parse(keys);
         Some(Self { rights, keys })
     }
 }
@@ -123,7 +127,8 @@ pub struct AccessToken {
     pub created_seconds: u64,
     /// The Unix time when the token expires, or `None` if it never does.
     pub expires_seconds: Option<u64>,
-    /// The salt with which the etcd API derives the token from a password; none if it is random.
+    /// The salt with which the etcd API derives the token from a password. `None` for a random
+    /// token.
     pub password_salt: Option<u128>,
 }
 
@@ -150,7 +155,7 @@ impl Access {
     /// Decodes a document.
     ///
     /// # Errors
-    /// What is wrong with the bytes.
+    /// If the bytes are malformed, or larger than [`ACCESS_BYTES_MAX`].
     pub fn decode(bytes: &Bytes) -> Result<Self, DecodeError> {
         let what = "access document";
         if bytes.len() > ACCESS_BYTES_MAX {
@@ -160,7 +165,8 @@ impl Access {
         packed::unpack(what, bytes, ACCESS_BYTES_MAX)
     }
 
-    /// Checks everything that does not depend on the previous document.
+    /// Validates the names, roles, quotas and key ranges of the document. The store checks the
+    /// rules that depend on the previous document.
     pub fn validate(&self) -> Result<(), RequestError> {
         let invalid = |why: String| Err(RequestError::Invalid(why));
         let count = self.users.len() + self.roles.len();
@@ -170,7 +176,7 @@ impl Access {
             ));
         }
 
-        // Removed users too, because a name must stay valid forever.
+        // Check the names of removed users too, because a name must stay valid forever.
         let users = self.users.keys().chain(&self.removed);
         users
             .chain(self.roles.keys())
@@ -197,18 +203,23 @@ impl Access {
             }
         }
 
-        let users = self.users.values();
-        let users = users.map(|user| (&user.grants, user.data_percent));
-        let roles = self.roles.values();
-        let roles = roles.map(|role| (&role.grants, role.data_percent));
+        let users = self
+            .users
+            .values()
+            .map(|user| (&user.grants, user.data_percent));
+        let roles = self
+            .roles
+            .values()
+            .map(|role| (&role.grants, role.data_percent));
         users.chain(roles).try_for_each(|(grants, data_percent)| {
             if let Some(percent @ 101..) = data_percent {
                 return invalid(format!(
                     "{percent} % of the data; at most 100 % are possible"
                 ));
             }
-            let mut grants = grants.iter();
-            grants.try_for_each(|grant| validate_range(&grant.keys))
+            grants
+                .iter()
+                .try_for_each(|grant| validate_range(&grant.keys))
         })
     }
 
@@ -217,20 +228,27 @@ impl Access {
     #[must_use]
     pub fn data_percent(&self, user: &str) -> Option<u8> {
         let user = self.users.get(user)?;
-        let roles = user.roles.iter();
-        let roles = roles.filter_map(|role| self.roles.get(role)?.data_percent);
-        user.data_percent.or_else(|| roles.max())
+        let role_quotas = user
+            .roles
+            .iter()
+            .filter_map(|role| self.roles.get(role)?.data_percent);
+        user.data_percent.or_else(|| role_quotas.max())
     }
 
-    /// Finds a user of this document who would be forgotten by the next one. A name must stay,
-    /// either as a user or as a removed one.
+    /// Finds a user of this document that the `next` document omits. Every name must stay, either
+    /// as a user or as a removed user.
     pub fn forgotten_by<'a>(&'a self, next: &Self) -> Option<&'a str> {
         let dropped = |name: &&String| {
             !next.users.contains_key(*name) && !next.removed.contains(*name) && *name != ADMIN
         };
-        let mut removed = self.removed.iter();
-        (self.users.keys().find(dropped))
-            .or_else(|| removed.find(|&name| !next.removed.contains(name)))
+        self.users
+            .keys()
+            .find(dropped)
+            .or_else(|| {
+                self.removed
+                    .iter()
+                    .find(|&name| !next.removed.contains(name))
+            })
             .map(String::as_str)
     }
 }

@@ -1,8 +1,8 @@
-//! Access control: who may do what.
+//! Role-based access control (RBAC): users, roles and permissions.
 //!
-//! Users, their rights and their tokens are one replicated document, [`Access`]. While it is open,
-//! everyone may do everything, except change the document. Once it is closed, everyone may do only
-//! what the document allows.
+//! Users, their permissions and their tokens are one replicated document, [`Access`]. While
+//! authentication is disabled, every client has full access, except that only admins may change the
+//! document. Once authentication is enabled, a client may do only what the document allows.
 
 mod denied;
 mod document;

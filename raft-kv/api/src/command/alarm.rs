@@ -1,4 +1,4 @@
-//! Raises and disarms alarms, with which an admin stops writes, as in etcd.
+//! The command that raises or disarms an alarm. As in etcd, an alarm stops writes.
 
 use serde::{Deserialize, Serialize};
 
@@ -8,9 +8,9 @@ use crate::{Alarm, RequestError};
 /// Raises or disarms an alarm.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct SetAlarm {
-    /// The alarm.
+    /// The alarm to raise or disarm.
     pub alarm: Alarm,
-    /// False to disarm it.
+    /// True to raise the alarm, and false to disarm it.
     pub is_raised: bool,
 }
 

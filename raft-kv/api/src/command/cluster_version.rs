@@ -1,4 +1,4 @@
-//! Sets the cluster version, which allows leaders to use the features of a newer release.
+//! The command that upgrades the cluster version, which enables the features of a newer release.
 
 use serde::{Deserialize, Serialize};
 
@@ -10,14 +10,14 @@ use crate::limits::invalid;
 /// commands and read all snapshots of this version and of earlier ones.
 pub const CLUSTER_VERSION_MAX: u16 = 1;
 
-/// Raises the cluster version in a rolling upgrade. It never lowers it. Only a leader proposes it,
-/// because only the leader knows whether every member supports the version.
+/// Upgrades the cluster version in a rolling upgrade, and never lowers it. Only a leader proposes
+/// this command, because only the leader knows whether every member supports the version.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct SetClusterVersion {
-    /// The new version.
+    /// The new cluster version.
     pub version: u16,
-    /// The leader's release: a node that does not support the version names it as the release to
-    /// start.
+    /// The leader's software release. A node that does not support the version tells the operator
+    /// to start this release.
     pub release: String,
 }
 
@@ -27,7 +27,7 @@ impl Describe for SetClusterVersion {
     }
 
     fn validate(&self) -> Result<(), RequestError> {
-        // If clients could send it, they could stop all nodes of an older release.
+        // If clients could send this command, they could stop all nodes of an older release.
         invalid(
             "only the leader can raise the cluster version, when every member supports the next one",
         )

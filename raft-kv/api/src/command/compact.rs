@@ -1,4 +1,4 @@
-//! Discards old revisions.
+//! The compaction command, which discards old revisions, and its reply.
 
 use serde::{Deserialize, Serialize};
 

@@ -12,12 +12,13 @@ use crate::{Hidden, KeyRange, LeaseId, RequestError, Revision};
 /// The maximum number of conditions in a command. Each nested transaction has the same limit.
 pub const CONDITIONS_MAX: usize = 256;
 
-/// A comparison of a field of keys with a value.
+/// A condition of a write or a transaction, like etcd's `Compare`. It compares a field of a key
+/// with a value.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[doc(alias = "Compare")]
 pub struct Condition {
-    /// The key. In a transaction, it can be a range, whose keys must all fulfil the condition. An
-    /// empty range counts as a missing key.
+    /// The key to compare. In a transaction, it can be a range, whose keys must all fulfil the
+    /// condition. An empty range counts as a missing key.
     pub keys: KeyRange,
     /// How the field of the key must relate to the value in `field`.
     pub relation: Relation,
@@ -49,18 +50,18 @@ pub enum Field {
 /// The relation between a field of a key and the given value.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Relation {
-    /// The field is equal.
+    /// The field equals the given value.
     Equal,
-    /// The field is not equal.
+    /// The field differs from the given value.
     NotEqual,
-    /// The field is less.
+    /// The field is less than the given value.
     Less,
-    /// The field is greater.
+    /// The field is greater than the given value.
     Greater,
 }
 
 impl Condition {
-    /// Compares a field.
+    /// Creates a condition that compares a field of `keys` with the value in `field`.
     #[must_use]
     pub fn new(keys: impl Into<KeyRange>, relation: Relation, field: Field) -> Self {
         Self {
@@ -127,7 +128,7 @@ impl Condition {
 }
 
 impl fmt::Debug for Field {
-    /// Formats only the length of a value.
+    /// Formats the field. Shows only the length of a value, to keep values out of logs.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (name, number) = match self {
             Self::Value(value) => return f.debug_tuple("Value").field(&Hidden(value)).finish(),

@@ -1,4 +1,4 @@
-//! Deletes keys.
+//! The delete command and its reply.
 
 use serde::{Deserialize, Serialize};
 
@@ -6,10 +6,10 @@ use super::Describe;
 use crate::wire::packed;
 use crate::{KeyRange, KeyValue, RequestError, Revision, validate_range};
 
-/// Deletes keys.
+/// A command or transaction step that deletes a key or a range of keys.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Delete {
-    /// The keys.
+    /// The keys to delete.
     pub keys: KeyRange,
     /// Whether to return the previous key-values. If they do not fit into one reply, nothing is
     /// deleted.

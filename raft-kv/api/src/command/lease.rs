@@ -1,4 +1,4 @@
-//! Grants, revokes and expires leases.
+//! The commands that grant, revoke, expire and checkpoint leases.
 
 use std::hash::{BuildHasher, RandomState};
 
@@ -17,15 +17,16 @@ pub const TTL_MS_MAX: u64 = 366 * 24 * 3_600_000;
 /// Grants a lease.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Grant {
-    /// The lease expires if it is not renewed for this time, in milliseconds.
+    /// The time to live (TTL), in milliseconds. The lease expires if it is not renewed for this
+    /// long.
     pub ttl_ms: u64,
     /// The id of the new lease. It must not be 0 or already in use.
     pub lease: LeaseId,
 }
 
 impl Grant {
-    /// Grants a lease with a random id. Sequential ids would repeat in a restored or new cluster,
-    /// where a client of the old cluster could then renew another client's lease.
+    /// Creates a grant with a random lease id. Sequential ids would repeat in a restored or new
+    /// cluster, where a client of the old cluster could then renew another client's lease.
     #[must_use]
     pub fn new(ttl_ms: u64) -> Self {
         // The keys of a `RandomState` come from the operating system.
@@ -46,7 +47,7 @@ pub struct GrantReply {
 /// Revokes a lease and deletes the keys that are bound to it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Revoke {
-    /// The lease.
+    /// The lease to revoke.
     pub lease: LeaseId,
 }
 
@@ -66,7 +67,8 @@ pub struct Expire {
     /// The leases to expire. Leases that no longer exist are skipped.
     #[serde(deserialize_with = "packed::list")]
     pub leases: Vec<LeaseId>,
-    /// Leases that were granted after this log index are skipped too. They only have the same id.
+    /// The last log index at which the listed leases may have been granted. A lease that was
+    /// granted later only reuses the id, and is skipped.
     pub granted_until: u64,
 }
 
@@ -74,11 +76,12 @@ pub struct Expire {
 /// proposes it, for leases with a long time to live.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct LeaseCheckpoint {
-    /// Leases in ascending order, and their remaining times in milliseconds. Those that have ended
-    /// are skipped.
+    /// The leases in ascending order, each with its remaining time in milliseconds. Leases that no
+    /// longer exist are skipped.
     #[serde(deserialize_with = "packed::list")]
     pub leases: Vec<(LeaseId, u64)>,
-    /// Leases that were granted after this log index are skipped too. They only have the same id.
+    /// The last log index at which the listed leases may have been granted. A lease that was
+    /// granted later only reuses the id, and is skipped.
     pub granted_until: u64,
 }
 

@@ -1,4 +1,4 @@
-//! Sets a key.
+//! The put command, which sets a key, and its reply.
 
 use std::fmt;
 
@@ -10,10 +10,10 @@ use crate::limits::{VALUE_BYTES_MAX, at_most, validate_key};
 use crate::wire::packed;
 use crate::{Hidden, KeyRange, KeyValue, LeaseId, RequestError, Revision};
 
-/// Sets a key.
+/// A command or transaction step that sets a key.
 #[derive(Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Put {
-    /// The key.
+    /// The key to set.
     #[serde(with = "packed::shared")]
     pub key: Bytes,
     /// The new value of the key.
@@ -39,7 +39,7 @@ pub struct PutReply {
 }
 
 impl fmt::Debug for Put {
-    /// Formats only the length of the value.
+    /// Formats the put with only the length of its value, to keep values out of logs.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Put")
             .field("key", &self.key)
@@ -53,7 +53,7 @@ impl fmt::Debug for Put {
 }
 
 impl Put {
-    /// Sets a key without a lease.
+    /// Creates a put that sets a key without a lease.
     #[must_use]
     pub fn new(key: impl AsRef<[u8]>, value: impl Into<Bytes>) -> Self {
         Self {

@@ -1,4 +1,4 @@
-//! The replies to commands.
+//! The replies to commands, and the reasons why the store rejects a command.
 
 use raft_node_protocol::Protocol;
 use serde::{Deserialize, Serialize};
@@ -13,7 +13,7 @@ use crate::{AlarmKind, Denied, DeniedAction, KeyValue, Kv, Revision};
 pub enum CommandReply {
     /// The remaining times of leases are recorded.
     LeasesRecorded,
-    /// The state does not allow the command. Nothing has changed.
+    /// The store has rejected the command in its current state. Nothing has changed.
     Refused(Refusal),
     /// A condition is false. Nothing has changed.
     ConditionFailed {
@@ -26,7 +26,7 @@ pub enum CommandReply {
     Put(PutReply),
     /// The keys were deleted, if there were any.
     Deleted(DeleteReply),
-    /// The transaction was carried out.
+    /// The transaction was executed.
     Transaction(TransactionReply),
     /// The lease is granted.
     Granted(GrantReply),
@@ -34,7 +34,7 @@ pub enum CommandReply {
     Revoked(RevokeReply),
     /// The history is compacted.
     Compacted(CompactReply),
-    /// The cluster version in force.
+    /// The cluster version after a [`SetClusterVersion`](crate::SetClusterVersion) command.
     ClusterVersion(u16),
     /// The alarm is raised or disarmed.
     AlarmSet {
@@ -52,7 +52,7 @@ pub enum Refusal {
     /// The lease does not exist.
     #[error("there is no such lease")]
     NoSuchLease,
-    /// The key does not exist, but its value or lease was to be kept.
+    /// A put with `keep_value` or `keep_lease` names a key that does not exist.
     #[error("there is no such key")]
     NoSuchKey,
     /// The limit on leases is reached.
@@ -74,7 +74,7 @@ pub enum Refusal {
     /// Permission denied.
     #[error("{0}")]
     Forbidden(Denied),
-    /// Somebody else has changed the access document.
+    /// Another client has changed the access document since the expected version.
     #[error("another client has changed users or permissions; their version is {version} now")]
     AccessChanged {
         /// The current version of the access document.
@@ -104,7 +104,7 @@ pub enum Refusal {
     /// Another lease already has the chosen id.
     #[error("a lease with this id exists already")]
     LeaseExists,
-    /// An alarm is raised.
+    /// A raised alarm blocks the command.
     #[error("{0}")]
     Alarm(AlarmKind),
     /// The limit on alarms is reached.
@@ -116,7 +116,7 @@ pub enum Refusal {
 }
 
 impl From<Denied> for Refusal {
-    /// The lease of another user looks as if it did not exist.
+    /// Reports another user's lease as missing, and every other denial as forbidden.
     fn from(denied: Denied) -> Self {
         match denied.action {
             DeniedAction::UseLease(_) => Self::NoSuchLease,
@@ -133,19 +133,19 @@ impl CommandReply {
         packed::encode(self)
     }
 
-    /// Whether an encoded reply is `Refused` or `ConditionFailed`.
+    /// Whether an encoded reply is `Rejected` or `ConditionFailed`.
     pub fn is_refusal(encoded: &Encoded) -> bool {
-        /// The variant numbers of `Refused` and `ConditionFailed`.
+        /// The variant numbers of `Rejected` and `ConditionFailed`.
         const REFUSALS: [u8; 2] = [1, 2];
-        // An encoding begins with the number of its variant. Decoding all of it would take longer.
+        // Read only the variant number in the first byte, which is faster than decoding the reply.
         let variant = encoded.chunks().next().and_then(|chunk| chunk.first());
         variant.is_some_and(|variant| REFUSALS.contains(variant))
     }
 
-    /// Decodes the output of the store.
+    /// Decodes a reply that the store has encoded.
     ///
     /// # Errors
-    /// If another state machine has encoded it.
+    /// If another state machine has encoded the reply.
     pub fn decode(encoded: &Encoded) -> Result<Self, DecodeError> {
         Kv::decode_output(encoded.whole())
     }

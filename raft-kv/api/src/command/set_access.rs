@@ -1,4 +1,4 @@
-//! Replaces the access document: users, roles, grants and tokens.
+//! The command that replaces the access document: users, roles, grants and tokens.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -11,16 +11,17 @@ use crate::{Access, RequestError};
 /// the document is unchanged, it keeps its version.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct SetAccess {
-    /// The version of the document that this one replaces.
+    /// The version that the current document must have for the command to succeed.
     pub expected_version: u64,
-    /// The encoded document. It is decoded only after the user was checked, because it may have
-    /// many more parts than other requests.
+    /// The encoded document. It is decoded only after the sender was authorized, because it may
+    /// have many more elements than other requests.
     #[serde(with = "packed::shared")]
     document: Bytes,
 }
 
 impl SetAccess {
-    /// Replaces the document of this version.
+    /// Creates a command that replaces the document with `access`, if the current version is
+    /// `expected_version`.
     #[must_use]
     pub fn new(expected_version: u64, access: &Access) -> Self {
         Self {
@@ -29,7 +30,7 @@ impl SetAccess {
         }
     }
 
-    /// The new document.
+    /// Decodes the new access document.
     ///
     /// # Errors
     /// If the document cannot be decoded.

@@ -1,4 +1,5 @@
-//! Records that a write has found no space, so that all nodes report a full store.
+//! The command that records that a write exceeds the storage quota, so that all nodes report a full
+//! store.
 
 use serde::{Deserialize, Serialize};
 

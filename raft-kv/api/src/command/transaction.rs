@@ -1,4 +1,4 @@
-//! Executes several steps at one revision, depending on conditions.
+//! The transaction command, which executes several steps at one revision, depending on conditions.
 
 use serde::{Deserialize, Serialize};
 
@@ -25,10 +25,11 @@ pub struct Transaction {
     /// at the same time, before the first step.
     #[serde(deserialize_with = "packed::list")]
     pub conditions: Vec<Condition>,
-    /// The steps if all conditions are true. Each sees the changes of those before it.
+    /// The steps to execute if all conditions are true. Each step sees the changes of earlier
+    /// steps.
     #[serde(deserialize_with = "packed::list")]
     pub then: Vec<Step>,
-    /// The steps if a condition is false.
+    /// The steps to execute if a condition is false.
     #[serde(deserialize_with = "packed::list")]
     pub otherwise: Vec<Step>,
 }
@@ -77,13 +78,13 @@ pub enum StepReply {
         #[serde(deserialize_with = "packed::list")]
         previous: Vec<KeyValue>,
     },
-    /// The keys that were read. Only the limit of the query can make them incomplete.
+    /// The result of a [`Step::Get`]. It is complete, unless the query has a limit.
     Got(QueryReply),
     /// The nested transaction was executed.
     Transaction {
-        /// Whether all its conditions were true.
+        /// Whether all conditions of the nested transaction were true.
         succeeded: bool,
-        /// The replies of its steps.
+        /// The replies of the nested transaction's steps.
         #[serde(deserialize_with = "packed::list")]
         steps: Vec<StepReply>,
     },
@@ -124,7 +125,7 @@ impl Transaction {
         queries.collect()
     }
 
-    /// The steps for this result of the conditions.
+    /// Returns the steps of `then` if the conditions `succeeded`, or else those of `otherwise`.
     pub fn branch(&self, succeeded: bool) -> &[Step] {
         if succeeded {
             &self.then
@@ -159,7 +160,7 @@ impl Transaction {
     }
 
     fn validate_at(&self, depth: usize) -> Result<(), RequestError> {
-        // First, because this limit ends the recursion.
+        // Check the depth first, because that limit ends the recursion.
         count_at_most("transactions in each other", depth, DEPTH_MAX)?;
         for branch in [&self.then, &self.otherwise] {
             count_at_most("steps in a branch", branch.len(), STEPS_MAX)?;
@@ -185,7 +186,7 @@ impl Describe for Transaction {
 
     fn validate(&self) -> Result<(), RequestError> {
         self.validate_at(1)?;
-        // The decoder accepts no more list elements in one message.
+        // The decoder accepts at most `PARTS_MAX` list elements in one command.
         count_at_most("conditions and steps", self.part_count(), PARTS_MAX)
     }
 

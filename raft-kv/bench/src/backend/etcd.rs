@@ -1,8 +1,8 @@
 //! Makes single gRPC calls to etcd's API, for the status of a node and for the parts other than
-//! "clients". That one uses etcd's Go client.
+//! "clients". The part "clients" uses etcd's Go client.
 //!
-//! It stays with one node, and does not retry. So a measurement shows the cluster's
-//! delays, and not those of a client's back-off.
+//! A connection stays with one node, and does not retry. So a measurement shows the cluster's
+//! delays, and not a client's backoff.
 
 use std::time::Duration;
 
@@ -25,9 +25,9 @@ pub(super) mod proto {
     include!("../../../etcd/src/proto/etcdserverpb.rs");
 }
 
-/// Before each message, gRPC has a flag for compression and the length.
+/// The size of gRPC's message prefix: a compression flag and the length.
 const PREFIX_BYTES: usize = 5;
-/// The window of HTTP/2. It is so large that no reply waits for it.
+/// The flow-control window of HTTP/2. It is so large that no reply waits for it.
 const WINDOW_BYTES: u32 = 64 << 20;
 
 /// A connection to one node. Clones share it.
@@ -41,8 +41,9 @@ pub(crate) struct Etcd {
 impl Etcd {
     /// Connects to a node. `timeout` is the time limit for each call.
     pub(crate) async fn connect(endpoint: String, timeout: Duration) -> Result<Etcd> {
-        let stream = TcpStream::connect(&endpoint).await;
-        let stream = stream.with_context(|| format!("cannot connect to {endpoint}"))?;
+        let stream = TcpStream::connect(&endpoint)
+            .await
+            .with_context(|| format!("cannot connect to {endpoint}"))?;
         stream.set_nodelay(true)?;
 
         let (sender, connection) = h2::client::Builder::new()
@@ -87,14 +88,14 @@ impl Etcd {
         body.put_u32(request.encoded_len().try_into()?);
         request.encode(&mut body)?;
 
-        let reply = timeout(self.timeout, self.exchange(method, body.into())).await;
-        let reply =
-            reply.with_context(|| format!("{} does not reply to {method}", self.endpoint))??;
+        let reply = timeout(self.timeout, self.exchange(method, body.into()))
+            .await
+            .with_context(|| format!("{} does not reply to {method}", self.endpoint))??;
         let message = reply.get(PREFIX_BYTES..).context("the reply is empty")?;
         Ok(R::decode(message)?)
     }
 
-    /// Sends the body of a request, and returns that of the response.
+    /// Sends the body of a request, and returns the body of the response.
     async fn exchange(&self, method: &str, body: Bytes) -> Result<Vec<u8>> {
         let head = Request::post(format!("http://{}/etcdserverpb.{method}", self.endpoint))
             .header("content-type", "application/grpc")

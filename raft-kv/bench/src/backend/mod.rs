@@ -17,7 +17,7 @@ use self::etcd::proto::{
 pub(crate) use self::watches::Watch;
 use crate::load::{Connection, Found, RequestFailure, value};
 
-/// A connection. Clones share it, and can send requests at the same time.
+/// A connection to raft-kv or etcd. Clones share it, and can send requests at the same time.
 #[derive(Clone)]
 pub(crate) enum Backend {
     /// Our client library, with one TCP connection to the leader. It numbers writes in a session,
@@ -33,7 +33,7 @@ fn key(number: u64) -> Bytes {
 }
 
 /// The failure of a write that may have been applied.
-fn unknown(error: impl ToString) -> RequestFailure {
+fn unknown_outcome(error: impl ToString) -> RequestFailure {
     RequestFailure {
         message: error.to_string(),
         maybe_applied: true,
@@ -81,7 +81,7 @@ impl Connection for Backend {
                     ..Default::default()
                 };
                 let response: PutResponse =
-                    client.call("KV/Put", request).await.map_err(unknown)?;
+                    client.call("KV/Put", request).await.map_err(unknown_outcome)?;
                 Ok(revision(
                     response.header.map_or(0, |header| header.revision),
                 ))
@@ -92,9 +92,11 @@ impl Connection for Backend {
     async fn get(&mut self, number: u64) -> Result<Option<Found>, RequestFailure> {
         match self {
             Backend::RaftKv(client) => {
-                let found = client.get(key(number)).await;
-                let found = found.map_err(RequestFailure::not_applied)?;
-                Ok(found.kv.map(|kv| Found {
+                let reply = client
+                    .get(key(number))
+                    .await
+                    .map_err(RequestFailure::not_applied)?;
+                Ok(reply.kv.map(|kv| Found {
                     revision: kv.mod_revision,
                     write: value::decode(number, &kv.value),
                 }))

@@ -1,7 +1,7 @@
 //! Chooses the medians for the charts of `docs/performance.md`. There is no chart of the loads
 //! unless the table has all of them.
 
-use super::generators::{P99, RATE, SERVER_TIME};
+use super::generators::{P99, RATE, SERVER_CPU_TIME};
 use super::locks::{Contention, DISTANT, NEAR, ROUND_TRIPS};
 use super::svg::{Bars, Better, Chart, Row};
 use super::{Load, ROUND_TRIPS_MS};
@@ -40,7 +40,7 @@ pub(super) fn rates(table: &Table) -> Option<Chart> {
     })
 }
 
-/// Processor time and tail latency through etcd's API.
+/// CPU time and tail latency through etcd's API.
 pub(super) fn costs(table: &Table) -> Option<Chart> {
     use Load::{Get1, Get64, Put1, Put64, PutLarge, Range, Renew, Txn64, Watch};
 
@@ -49,7 +49,7 @@ pub(super) fn costs(table: &Table) -> Option<Chart> {
         Put64, Txn64, Put1, Get64, Get1, Range, Watch, Renew, PutLarge,
     ] {
         let label = load.title();
-        let cells = vec![bars(table, &label, SERVER_TIME)?, bars(table, &label, P99)?];
+        let cells = vec![bars(table, &label, SERVER_CPU_TIME)?, bars(table, &label, P99)?];
         rows.push(Row { label, cells });
     }
 
@@ -146,7 +146,7 @@ pub(super) fn locks(table: &Table) -> Option<Chart> {
     let row = |label: &str, distant, near| {
         Some(Row {
             label: label.into(),
-            cells: vec![cell(distant, ROUND_TRIPS)?, cell(near, SERVER_TIME)?],
+            cells: vec![cell(distant, ROUND_TRIPS)?, cell(near, SERVER_CPU_TIME)?],
         })
     };
 
@@ -168,7 +168,7 @@ pub(super) fn locks(table: &Table) -> Option<Chart> {
     })
 }
 
-/// Latencies become milliseconds.
+/// Returns the bars for a column of a case. Converts latencies to milliseconds.
 fn bars(table: &Table, case: &str, column: &str) -> Option<Bars> {
     let (unit, better) = match column {
         RATE => (1.0, Better::Higher),

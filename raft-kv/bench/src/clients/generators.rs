@@ -1,4 +1,4 @@
-//! Runs the programs that make a load. Each prints one line of JSON, with the same field names.
+//! Runs the external load generators. Each prints one line of JSON, with the same field names.
 
 use std::io::{BufRead, BufReader, Read};
 use std::process::{Command, Stdio};
@@ -12,54 +12,54 @@ use xtask_process::Process;
 use super::loads::{KEYS, VALUE_BYTES};
 use crate::cluster::Cluster;
 use crate::load::Op;
-use crate::programs::{Tool, printed, standard_output};
+use crate::programs::{Tool, run_for_stdout, standard_output};
 use crate::run::Run;
 use crate::table::Sample;
 
 pub(super) const RATE: &str = "operations/s";
 pub(super) const P50: &str = "p50 µs";
 pub(super) const P99: &str = "p99 µs";
-pub(super) const SERVER_TIME: &str = "servers' CPU µs/op";
-const CLIENT_TIME: &str = "client's CPU µs/op";
+pub(super) const SERVER_CPU_TIME: &str = "servers' CPU µs/op";
+const CLIENT_CPU_TIME: &str = "client's CPU µs/op";
 const OTHER_CORES: &str = "other cores";
 
 /// The columns, each with its field in the JSON.
 const FIELDS: [(&str, &str); 7] = [
-    (SERVER_TIME, "server_cpu_us_per_op"),
+    (SERVER_CPU_TIME, "server_cpu_us_per_op"),
     (RATE, "ops_per_second"),
     (P50, "p50_us"),
     (P99, "p99_us"),
-    (CLIENT_TIME, "client_cpu_us_per_op"),
+    (CLIENT_CPU_TIME, "client_cpu_us_per_op"),
     (OTHER_CORES, "other_cores"),
     ("errors", "errors"),
 ];
 
-/// How often the processor time of the servers is read while `raft-cli` runs.
+/// How often the CPU time of the servers is read while `raft-cli` runs.
 const READING_INTERVAL: Duration = Duration::from_millis(50);
-/// The time limit for a program to end, once its measurement is over.
-const END_WITHIN: Duration = Duration::from_secs(60);
+/// The timeout for a load generator to exit, once its measurement is over.
+const EXIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Writes the keys that the loads of `etcd-load` read.
 pub(super) fn fill(run: &Run, cluster: &Cluster<'_>) -> Result<()> {
-    printed(&mut etcd_load_command(run, cluster, "-op fill")).map(drop)
+    run_for_stdout(&mut etcd_load_command(run, cluster, "-op fill")).map(drop)
 }
 
 /// Measures a load through etcd's API.
 pub(super) fn etcd_load(run: &Run, cluster: &Cluster<'_>, options: &str) -> Result<Sample> {
     let mut command = etcd_load_command(run, cluster, options);
     command.arg(format!("-duration={}ms", run.time.as_millis()));
-    parse(&printed(&mut command)?)
+    parse(&run_for_stdout(&mut command)?)
 }
 
-/// Measures a load while another one lists keys. That one has its own process, so the measured
-/// requests do not wait in the client for the decoding of lists.
+/// Measures a load while a second load lists keys. The lists have their own process, so the
+/// measured requests do not wait in the client for the decoding of lists.
 pub(super) fn etcd_load_beside(
     run: &Run,
     cluster: &Cluster<'_>,
     options: &str,
     list_options: &str,
 ) -> Result<Sample> {
-    // Without a duration, it prints a line after its warm-up, and goes on until its input ends.
+    // Without a duration, `etcd-load` prints a line after its warm-up, and runs until input ends.
     let mut command = etcd_load_command(run, cluster, list_options);
     let mut lists = Process::start(command.stdin(Stdio::piped()).stdout(Stdio::piped()))?;
     let mut output = BufReader::new(lists.stdout.take().expect("it is piped"));
@@ -72,8 +72,8 @@ pub(super) fn etcd_load_beside(
     output.read_to_string(&mut report)?;
     let list_sample = parse(&report).context("the lists have failed; see above")?;
 
-    // The processor time of the two loads cannot be told apart.
-    sample.retain(|(column, _)| ![SERVER_TIME, OTHER_CORES].contains(column));
+    // The CPU time of the two loads cannot be told apart.
+    sample.retain(|(column, _)| ![SERVER_CPU_TIME, OTHER_CORES].contains(column));
     sample.push(("lists/s", rate(&list_sample)?));
     Ok(sample)
 }
@@ -116,15 +116,15 @@ pub(super) fn raft_cli(run: &Run, cluster: &Cluster<'_>, op: Op, clients: u32) -
         });
         sleep(READING_INTERVAL);
     }
-    let mut sample = parse(&standard_output(&command, process.finish(END_WITHIN)?)?)?;
+    let mut sample = parse(&standard_output(&command, process.finish(EXIT_TIMEOUT)?)?)?;
 
-    let cores = busy_cores(&readings, Duration::from_secs_f64(seconds));
-    let cores = cores.context("the machine is too busy to measure the processor time")?;
-    sample.insert(0, (SERVER_TIME, cores * 1e6 / rate(&sample)?));
+    let cores = busy_cores(&readings, Duration::from_secs_f64(seconds))
+        .context("the machine is too busy to measure the processor time")?;
+    sample.insert(0, (SERVER_CPU_TIME, cores * 1e6 / rate(&sample)?));
     Ok(sample)
 }
 
-/// The seconds of processor time that the servers had used at some moment.
+/// The seconds of CPU time that the servers had used at some moment.
 struct Reading {
     at: Instant,
     used: f64,
@@ -132,15 +132,15 @@ struct Reading {
 
 /// How many cores the servers kept busy during a measurement of `raft-cli` that took `time`.
 ///
-/// It writes its keys before the measurement, and deletes them afterwards. Neither may count.
+/// `raft-cli` writes its keys before the measurement, and deletes them afterwards. Neither counts.
 fn busy_cores(readings: &[Reading], time: Duration) -> Option<f64> {
     const DELETION_MAX: Duration = Duration::from_millis(100);
 
     let end = readings.last()?.at;
     let first = readings
         .iter()
-        .find(|it| end - it.at < time - READING_INTERVAL)?;
-    let last = readings.iter().rfind(|it| end - it.at >= DELETION_MAX)?;
+        .find(|reading| end - reading.at < time - READING_INTERVAL)?;
+    let last = readings.iter().rfind(|reading| end - reading.at >= DELETION_MAX)?;
     (last.at > first.at).then(|| (last.used - first.used) / (last.at - first.at).as_secs_f64())
 }
 
@@ -148,13 +148,12 @@ fn busy_cores(readings: &[Reading], time: Duration) -> Option<f64> {
 pub(super) fn floor(run: &Run, operation: &str) -> Result<Sample> {
     let mut command = Command::new(run.tool(Tool::Floor));
     command.arg(operation).arg(run.data_dir());
-    parse(&printed(command.arg(run.time.as_secs_f64().to_string()))?)
+    parse(&run_for_stdout(command.arg(run.time.as_secs_f64().to_string()))?)
 }
 
 fn parse(line: &str) -> Result<Sample> {
-    let report = serde_json::from_str::<Value>(line);
-    let mut report =
-        report.with_context(|| format!("expected a line of JSON, but got {line:?}"))?;
+    let mut report = serde_json::from_str::<Value>(line)
+        .with_context(|| format!("expected a line of JSON, but got {line:?}"))?;
 
     // `raft-cli` counts the writes with an unknown outcome separately.
     if let (Some(errors), Some(unknown)) = (report["errors"].as_u64(), report["unknown"].as_u64()) {
@@ -180,7 +179,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn writing_and_deleting_the_keys_does_not_count() {
+    fn busy_cores_excludes_writing_and_deleting_the_keys() {
         // Two cores for the keys, and half a core for the second of measurement between.
         let cores = [[2.0; 10].as_slice(), &[0.5; 20], &[2.0]].concat();
         let mut at = Instant::now();

@@ -1,4 +1,4 @@
-//! The list of loads.
+//! The workloads of the part "clients", and the load generator for each.
 
 use clap::ValueEnum;
 
@@ -8,12 +8,12 @@ use crate::load::Op;
 pub(super) const KEYS: u32 = 20_000;
 pub(super) const VALUE_BYTES: usize = 256;
 pub(super) const LARGE_VALUE_BYTES: usize = 64 << 10;
-/// The options of `etcd-load` for the clients that list beside the puts of [`Load::PutBesideLists`].
+/// The options of `etcd-load` for the listing clients of [`Load::PutBesideLists`].
 pub(super) const LISTS: &str = "-op range -clients 32 -range-keys 2000";
 
 /// A load. Its help is also the name of its rows.
 ///
-/// Loads run in this order. Large values are last, because the nodes have work with them afterwards.
+/// Loads run in this order. Large values are last, because they cause background work afterwards.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]
 pub(crate) enum Load {
     /// put, 64 clients
@@ -55,7 +55,7 @@ pub(crate) enum Load {
     PutLarge,
 }
 
-/// The program that makes a load.
+/// The load generator that produces a load.
 #[derive(Clone, Copy)]
 pub(super) enum Generator {
     /// `etcd-load`, with these options.

@@ -13,7 +13,7 @@ use raft_kv_client::{Client, Options};
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
-use super::generators::{self, P50, RATE, SERVER_TIME};
+use super::generators::{self, P50, RATE, SERVER_CPU_TIME};
 use super::{charts, write_chart};
 use crate::cluster::{Cluster, Side};
 use crate::run::{self, Run};
@@ -21,10 +21,10 @@ use crate::table::{Sample, Table};
 
 pub(super) const ROUND_TRIPS: &str = "round trips";
 
-/// The distance at which round trips are measured, in milliseconds. The work of the nodes takes a
-/// small part of it.
+/// The RTT between the nodes while round trips are counted, in milliseconds. The work of the nodes
+/// takes a small part of it.
 const ROUND_TRIP_MS: u32 = 100;
-/// The load before the first measurement. ZooKeeper needs it to compile its code.
+/// The duration of the load before the first measurement. ZooKeeper's JIT compiler needs it.
 const FIRST_WARM_UP: Duration = Duration::from_secs(15);
 
 /// Contenders for one lock.
@@ -99,8 +99,9 @@ async fn take_turns(run: &Run, loads: [Contention; 2], table: &mut Table) -> Res
         for turn in 0..run.turns {
             for side in run::in_turn(run.lock_sides(), turn) {
                 let cluster = clusters.get_mut(&side).expect("each side has a cluster");
-                let sample = through_go_client(run, cluster, side, load).await;
-                let sample = sample.with_context(|| format!("{}, {side}", load.title))?;
+                let sample = through_go_client(run, cluster, side, load)
+                    .await
+                    .with_context(|| format!("{}, {side}", load.title))?;
                 table.add(load.title, side, with_round_trips(run, sample));
 
                 if side == Side::RaftKv {
@@ -158,7 +159,7 @@ async fn through_go_client(
     generators::etcd_load(run, cluster, &options)
 }
 
-/// What the contenders have seen.
+/// The lock handoffs that the contenders have observed.
 #[derive(Default)]
 struct Handoffs {
     holders: usize,
@@ -208,7 +209,7 @@ async fn through_own_client(
     latencies.sort();
     let operations = latencies.len() as f64;
     Ok(vec![
-        (SERVER_TIME, cpu_seconds * 1e6 / operations),
+        (SERVER_CPU_TIME, cpu_seconds * 1e6 / operations),
         (RATE, operations / seconds),
         (P50, latencies[latencies.len() / 2].as_micros() as f64),
     ])

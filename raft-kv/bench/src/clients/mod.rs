@@ -89,7 +89,8 @@ async fn take_turns(run: &Run, table: &mut Table, title: impl Fn(Load) -> String
     Ok(())
 }
 
-/// etcd's client would wait for a minute, and then report only a timeout.
+/// Fails at once if the cluster does not serve etcd's API. etcd's client would wait for a minute,
+/// and then report only a timeout.
 async fn check_etcd_api(cluster: &Cluster<'_>) -> Result<()> {
     let endpoint = cluster.endpoints().remove(0);
     let connection = Etcd::connect(endpoint, Duration::from_secs(10)).await?;
@@ -102,7 +103,7 @@ fn sides(run: &Run, load: Load) -> Vec<Side> {
     if matches!(load.generator(), Generator::RaftCli { .. }) {
         sides.retain(|&side| side != Side::Etcd);
     }
-    // The program for the limit has no distance.
+    // `floor.c` cannot simulate a round-trip time between the nodes.
     if load.limit().is_some() && !run.has_distance() {
         sides.push(Side::Limit);
     }

@@ -29,7 +29,7 @@ pub(crate) struct Chart {
 }
 
 pub(super) struct Row {
-    /// Its first comma begins a second line.
+    /// The row's label. Its first comma begins a second line.
     pub(super) label: String,
     pub(super) cells: Vec<Bars>,
 }
@@ -55,7 +55,7 @@ impl Chart {
         self.rows[0].cells[0].zookeeper.is_some()
     }
 
-    /// `etcd` and `zookeeper` are their names with their versions.
+    /// Returns the SVG. `etcd` and `zookeeper` are the product names with their versions.
     pub(super) fn draw(&self, etcd: &str, zookeeper: Option<&str>, cores: usize) -> String {
         let mut sides = vec![("api", "raft-kv, etcd API"), ("etcd", etcd)];
         if self.rows[0].cells[0].own_protocol.is_some() {
@@ -102,7 +102,7 @@ impl Chart {
     }
 }
 
-/// Takes the class and the name of each side.
+/// Draws the legend from the CSS class and the name of each side.
 fn legend(sides: &[(&str, &str)]) -> String {
     let mut svg = String::new();
     for (x, (class, name)) in (0..).step_by(LABEL_WIDTH).zip(sides) {
@@ -189,7 +189,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn thousands_are_separated() {
+    fn with_commas_rounds_and_separates_thousands() {
         let texts = [0.52, 999.4, 999.6, 123_456.0, 1_234_567.0].map(with_commas);
         assert_eq!(texts, ["0.5", "999", "1,000", "123,456", "1,234,567"]);
     }

@@ -10,8 +10,8 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{interval, sleep};
 
-use super::{MANY, Measured, Meter};
-use crate::cells::connections;
+use super::{LEASE_OR_WATCH_COUNT, Measured, CpuMeter};
+use crate::load_matrix::connections;
 use crate::cluster::Cluster;
 use crate::load::{Counts, RequestFailure};
 use crate::run::Run;
@@ -20,37 +20,37 @@ const TTL_SECONDS: u32 = 15;
 /// The leases are granted evenly within a third of their time to live, so the renewals are spread
 /// evenly too.
 const GRANT_EVERY: Duration =
-    Duration::from_micros(TTL_SECONDS as u64 * 1_000_000 / 3 / MANY as u64);
+    Duration::from_micros(TTL_SECONDS as u64 * 1_000_000 / 3 / LEASE_OR_WATCH_COUNT as u64);
 
 /// The state that the holders of leases share.
 #[derive(Default)]
-struct Held {
-    /// The number of leases that were granted or refused.
-    answered: AtomicU64,
+struct LeaseCounters {
+    /// The number of leases that were granted or rejected.
+    grants_completed: AtomicU64,
     renewed: AtomicU64,
 }
 
 pub(super) async fn measure(run: &Run, cluster: &mut Cluster<'_>) -> Result<Measured> {
-    let clients = cluster.own_clients(connections(MANY))?;
-    let held = Arc::new(Held::default());
+    let clients = cluster.own_clients(connections(LEASE_OR_WATCH_COUNT))?;
+    let counters = Arc::new(LeaseCounters::default());
     let (stop, stopped) = watch::channel(false);
     let mut holders = JoinSet::new();
     let mut ticks = interval(GRANT_EVERY);
-    for number in 0..MANY as usize {
+    for number in 0..LEASE_OR_WATCH_COUNT as usize {
         ticks.tick().await;
         let client = clients[number % clients.len()].clone();
-        holders.spawn(hold(client, held.clone(), stopped.clone()));
+        holders.spawn(hold(client, counters.clone(), stopped.clone()));
     }
-    while held.answered.load(Ordering::Relaxed) < MANY.into() {
+    while counters.grants_completed.load(Ordering::Relaxed) < LEASE_OR_WATCH_COUNT.into() {
         sleep(Duration::from_millis(20)).await;
     }
     sleep(run.warm_up).await;
-    let meter = Meter::begin(cluster)?;
-    let before = held.renewed.load(Ordering::Relaxed);
+    let meter = CpuMeter::begin(cluster)?;
+    let before = counters.renewed.load(Ordering::Relaxed);
     sleep(run.time).await;
-    let mut sample = meter.end(cluster, held.renewed.load(Ordering::Relaxed) - before)?;
+    let mut sample = meter.end(cluster, counters.renewed.load(Ordering::Relaxed) - before)?;
     let mut counts = Counts::default();
-    let there = clients[0]
+    let listed_count = clients[0]
         .leases()
         .await
         .context("cannot list the leases")?
@@ -66,9 +66,9 @@ pub(super) async fn measure(run: &Run, cluster: &mut Cluster<'_>) -> Result<Meas
         }
     }
     // The cluster may still have leases that are lost for their holders, but not the reverse.
-    if there < alive {
+    if listed_count < alive {
         counts.add_wrong(format!(
-            "{alive} leases are held, and the cluster has {there}"
+            "{alive} leases are held, and the cluster has {listed_count}"
         ));
     }
     sample.push(("leases lost", f64::from(lost)));
@@ -78,11 +78,11 @@ pub(super) async fn measure(run: &Run, cluster: &mut Cluster<'_>) -> Result<Meas
 /// Holds a lease until the measurement ends. Returns false if the lease is lost before.
 async fn hold(
     client: Client,
-    held: Arc<Held>,
+    counters: Arc<LeaseCounters>,
     mut stopped: watch::Receiver<bool>,
 ) -> Result<bool, RequestFailure> {
     let granted = client.grant(Duration::from_secs(TTL_SECONDS.into())).await;
-    held.answered.fetch_add(1, Ordering::Relaxed);
+    counters.grants_completed.fetch_add(1, Ordering::Relaxed);
     let lease = granted?;
     loop {
         tokio::select! {
@@ -97,6 +97,6 @@ async fn hold(
         if lease.is_lost() {
             return Ok(false);
         }
-        held.renewed.fetch_add(1, Ordering::Relaxed);
+        counters.renewed.fetch_add(1, Ordering::Relaxed);
     }
 }

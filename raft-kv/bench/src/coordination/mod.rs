@@ -13,14 +13,14 @@ use anyhow::Result;
 use xtask_process::usage;
 
 use self::watches::Watched;
-use crate::cells::errors;
+use crate::load_matrix::errors;
 use crate::cluster::{Cluster, Side};
 use crate::load::Counts;
 use crate::run::Run;
 use crate::table::{Sample, Table};
 
 /// The number of leases, and the number of watches.
-const MANY: u32 = 10_000;
+const LEASE_OR_WATCH_COUNT: u32 = 10_000;
 
 /// Measures one turn.
 pub(crate) async fn measure(run: &Run, turn: u32, table: &mut Table) -> Result<()> {
@@ -49,17 +49,17 @@ pub(crate) async fn measure(run: &Run, turn: u32, table: &mut Table) -> Result<(
 /// The columns of a measurement, and its failures.
 type Measured = (Sample, Counts);
 
-/// The processor time that the servers and the load generator had used at the start of a
+/// The CPU time that the servers and the load generator had used at the start of a
 /// measurement.
-struct Meter {
+struct CpuMeter {
     begun: Instant,
     servers: f64,
     generator: f64,
 }
 
-impl Meter {
-    fn begin(cluster: &Cluster<'_>) -> Result<Meter> {
-        Ok(Meter {
+impl CpuMeter {
+    fn begin(cluster: &Cluster<'_>) -> Result<CpuMeter> {
+        Ok(CpuMeter {
             begun: Instant::now(),
             servers: cluster.cpu_seconds()?,
             generator: usage::processor_time(std::process::id())?.as_secs_f64(),
@@ -68,7 +68,7 @@ impl Meter {
 
     /// Returns the columns for the resources used since the start, for this number of operations.
     fn end(self, cluster: &Cluster<'_>, operations: u64) -> Result<Sample> {
-        let now = Meter::begin(cluster)?;
+        let now = CpuMeter::begin(cluster)?;
         let seconds = (now.begun - self.begun).as_secs_f64();
         let percent = |used: f64| used / seconds * 100.0;
         Ok(vec![

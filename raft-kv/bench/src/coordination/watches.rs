@@ -12,9 +12,9 @@ use anyhow::{Context, Result};
 use tokio::task::JoinSet;
 use tokio::time::{interval, sleep};
 
-use super::{MANY, Measured, Meter};
+use super::{LEASE_OR_WATCH_COUNT, Measured, CpuMeter};
 use crate::backend::{Backend, Watch};
-use crate::cells::connections;
+use crate::load_matrix::connections;
 use crate::cluster::Cluster;
 use crate::load::{Connection, Counts, Found, RequestFailure, latency_histogram, value};
 use crate::run::Run;
@@ -22,7 +22,7 @@ use crate::table::quantiles;
 
 const VALUE_SIZE: usize = 256;
 /// An event that has not arrived this long after the last write was acknowledged is missing.
-const GIVE_UP: Duration = Duration::from_secs(30);
+const EVENT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The watched keys, which also determine how often they are written.
 #[derive(Clone, Copy)]
@@ -36,7 +36,7 @@ pub(crate) enum Watched {
 impl Watched {
     fn keys(self) -> u64 {
         match self {
-            Watched::KeyEach => MANY.into(),
+            Watched::KeyEach => LEASE_OR_WATCH_COUNT.into(),
             Watched::OneKey => 1,
         }
     }
@@ -89,12 +89,12 @@ pub(super) async fn measure(
     let putter = cluster.connect(1).await?.remove(0);
     let mut puts = JoinSet::new();
     let mut ticks = interval(watched.put_every());
-    let mut meter = Meter::begin(cluster)?;
+    let mut meter = CpuMeter::begin(cluster)?;
     for number in 0..shared.puts.len() {
         ticks.tick().await;
         // The measurement starts again after the warm-up.
         if number == warm_up {
-            meter = Meter::begin(cluster)?;
+            meter = CpuMeter::begin(cluster)?;
         }
         // Write each key twice in a row, so that the order of its events matters.
         let key = (number as u64 / 2 * 7919) % watched.keys();
@@ -108,8 +108,8 @@ pub(super) async fn measure(
             Err(failure) => counts.add_failure(failure),
         }
     }
-    let watchers_each = u64::from(MANY) / watched.keys();
-    let all_seen = shared.all_seen(&acknowledged, watchers_each).await;
+    let watchers_each = u64::from(LEASE_OR_WATCH_COUNT) / watched.keys();
+    let all_seen = shared.wait_until_all_seen(&acknowledged, watchers_each).await;
     let mut sample = meter.end(cluster, puts_in(run.time) as u64)?;
     watchers.shutdown().await;
     let mut delays = latency_histogram();
@@ -129,9 +129,9 @@ async fn watch(
     watched: Watched,
     shared: &Arc<Shared>,
 ) -> Result<JoinSet<()>> {
-    let clients = cluster.own_clients(connections(MANY))?;
+    let clients = cluster.own_clients(connections(LEASE_OR_WATCH_COUNT))?;
     let mut watchers = JoinSet::new();
-    for (number, client) in (0..u64::from(MANY)).zip(clients.iter().cycle()) {
+    for (number, client) in (0..u64::from(LEASE_OR_WATCH_COUNT)).zip(clients.iter().cycle()) {
         let watch = Watch::start(client, number % watched.keys()).await;
         watchers.spawn(listen(watch.context("cannot watch")?, shared.clone()));
     }
@@ -148,7 +148,7 @@ async fn put(
     let put = &shared.puts[number];
     put.sent_at.store(shared.now_us(), Ordering::Relaxed);
     let revision = backend.put(key, value).await?;
-    if !put.is_of(revision) {
+    if !put.matches_revision(revision) {
         let wrong =
             format!("a put was acknowledged with revision {revision}, but its event has another");
         let _ = shared.wrong.set(wrong);
@@ -164,7 +164,7 @@ async fn listen(mut watch: Watch, shared: Arc<Shared>) {
             None => Some("a watch has ended, or reported something other than a put".to_owned()),
             Some(events) => events
                 .iter()
-                .find_map(|event| shared.saw(&mut last_revision, event)),
+                .find_map(|event| shared.check_event(&mut last_revision, event)),
         };
         if let Some(wrong) = wrong {
             // Only the first error is reported.
@@ -180,7 +180,7 @@ impl Shared {
     }
 
     /// Records an event of a watcher. Returns an error message if the event is wrong.
-    fn saw(&self, last_revision: &mut u64, event: &Found) -> Option<String> {
+    fn check_event(&self, last_revision: &mut u64, event: &Found) -> Option<String> {
         let revision = event.revision;
         let before = std::mem::replace(last_revision, revision);
         if revision <= before {
@@ -190,7 +190,7 @@ impl Shared {
         }
         let number = event.write.and_then(|write| usize::try_from(write).ok());
         let put = number.and_then(|number| self.puts.get(number));
-        let Some(put) = put.filter(|put| put.is_of(revision)) else {
+        let Some(put) = put.filter(|put| put.matches_revision(revision)) else {
             return Some(format!(
                 "the event at revision {revision} has a value that was not written to this key"
             ));
@@ -203,13 +203,13 @@ impl Shared {
     /// Waits until all watchers have received these writes.
     ///
     /// # Errors
-    /// If an event is wrong, or is missing after [`GIVE_UP`].
-    async fn all_seen(&self, numbers: &[usize], watchers_each: u64) -> Result<(), String> {
+    /// If an event is wrong, or is missing after [`EVENT_TIMEOUT`].
+    async fn wait_until_all_seen(&self, numbers: &[usize], watchers_each: u64) -> Result<(), String> {
         let begun = Instant::now();
         for &number in numbers {
             let put = &self.puts[number];
             while put.seen.load(Ordering::Acquire) < watchers_each {
-                if self.wrong.get().is_some() || begun.elapsed() > GIVE_UP {
+                if self.wrong.get().is_some() || begun.elapsed() > EVENT_TIMEOUT {
                     let revision = put.revision.load(Ordering::Relaxed);
                     return Err(format!("not all watchers received revision {revision}"));
                 }
@@ -222,11 +222,11 @@ impl Shared {
 
 impl Put {
     /// Whether the write has this revision. The first call sets it.
-    fn is_of(&self, revision: u64) -> bool {
+    fn matches_revision(&self, revision: u64) -> bool {
         let first =
             self.revision
                 .compare_exchange(0, revision, Ordering::Relaxed, Ordering::Relaxed);
-        first.map_or_else(|known| known == revision, |_| true)
+        first.map_or_else(|recorded| recorded == revision, |_| true)
     }
 
     fn delay_us(&self) -> u64 {
@@ -254,26 +254,26 @@ mod tests {
         let event = |write, revision| Found { revision, write };
         let shared = shared();
         let mut last = 0;
-        assert_eq!(shared.saw(&mut last, &event(Some(0), 5)), None);
-        assert!(shared.all_seen(&[0], 1).await.is_ok());
-        assert!(shared.saw(&mut last, &event(Some(0), 5)).is_some(), "again");
+        assert_eq!(shared.check_event(&mut last, &event(Some(0), 5)), None);
+        assert!(shared.wait_until_all_seen(&[0], 1).await.is_ok());
+        assert!(shared.check_event(&mut last, &event(Some(0), 5)).is_some(), "again");
         assert!(
-            shared.saw(&mut last, &event(Some(1), 4)).is_some(),
+            shared.check_event(&mut last, &event(Some(1), 4)).is_some(),
             "too late"
         );
         assert!(
-            shared.saw(&mut last, &event(Some(0), 6)).is_some(),
+            shared.check_event(&mut last, &event(Some(0), 6)).is_some(),
             "at another revision"
         );
         assert!(
-            shared.saw(&mut last, &event(None, 7)).is_some(),
+            shared.check_event(&mut last, &event(None, 7)).is_some(),
             "another key's"
         );
         assert!(
-            shared.saw(&mut last, &event(Some(2), 8)).is_some(),
+            shared.check_event(&mut last, &event(Some(2), 8)).is_some(),
             "never written"
         );
         let _ = shared.wrong.set("so nobody waits".to_owned());
-        assert!(shared.all_seen(&[0, 1], 1).await.is_err());
+        assert!(shared.wait_until_all_seen(&[0, 1], 1).await.is_err());
     }
 }

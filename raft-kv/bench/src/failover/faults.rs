@@ -9,7 +9,7 @@ use tokio::time::sleep;
 use super::firewall::{Firewall, group_of};
 use crate::cluster::Cluster;
 
-/// The default of raft-kv and of etcd.
+/// The default election timeout of raft-kv and of etcd.
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(1);
 /// For how long a voter has been dead when the others restart.
 const DEAD_FOR: Duration = Duration::from_secs(10);
@@ -36,7 +36,7 @@ pub(crate) enum Fault {
 }
 
 /// The roles of the nodes in a fault.
-pub(super) struct Scene {
+pub(super) struct FaultSetup {
     leader: usize,
     followers: Vec<usize>,
     /// The nodes that clients of the etcd API use.
@@ -53,7 +53,7 @@ impl Fault {
         value.get_help().expect("each fault has help").to_string()
     }
 
-    /// Whether a measurement takes only seconds. The random election timeout decides these.
+    /// Whether a measurement takes only seconds. Its result depends on the random election timeout.
     pub(super) fn is_quick(self) -> bool {
         matches!(self, Self::Kill | Self::Freeze | Self::FreezePreferred)
     }
@@ -70,15 +70,15 @@ impl Fault {
         (self == Self::LargePackets).then_some(3000)
     }
 
-    /// Does everything that comes before the measurement.
-    pub(super) async fn prepare(self, cluster: &mut Cluster<'_>) -> Result<Scene> {
+    /// Prepares the cluster for the fault, before the measurement begins.
+    pub(super) async fn prepare(self, cluster: &mut Cluster<'_>) -> Result<FaultSetup> {
         if matches!(self, Self::LargePackets | Self::CutOffPreferred) {
             for node in 0..cluster.len() {
                 cluster.restart_in_group(node, group_of(node)).await?;
             }
         }
 
-        let leader = cluster.leader_within(60 * ELECTION_TIMEOUT).await?;
+        let leader = cluster.wait_for_leader(60 * ELECTION_TIMEOUT).await?;
         let followers: Vec<usize> = (0..cluster.len()).filter(|node| *node != leader).collect();
         let mut spared = followers.clone();
 
@@ -97,7 +97,7 @@ impl Fault {
             }
         }
 
-        Ok(Scene {
+        Ok(FaultSetup {
             leader,
             followers,
             spared,
@@ -105,11 +105,11 @@ impl Fault {
         })
     }
 
-    /// Injects the fault. A fault without an end lasts until the scene and the cluster are dropped.
-    pub(super) async fn inject(self, cluster: &mut Cluster<'_>, scene: &mut Scene) -> Result<()> {
-        let leader = scene.leader;
-        let first = scene.followers[0];
-        let others = &scene.followers[1..];
+    /// Injects the fault. A fault without an end lasts until the setup and the cluster are dropped.
+    pub(super) async fn inject(self, cluster: &mut Cluster<'_>, setup: &mut FaultSetup) -> Result<()> {
+        let leader = setup.leader;
+        let first = setup.followers[0];
+        let others = &setup.followers[1..];
 
         match self {
             Self::Kill => cluster.kill(leader)?,
@@ -121,18 +121,18 @@ impl Fault {
                     sleep(ELECTION_TIMEOUT).await;
                 }
             }
-            Self::LargePackets => scene.firewall.drop_large_packets(leader)?,
+            Self::LargePackets => setup.firewall.drop_large_packets(leader)?,
             Self::CutOffPreferred => {
                 for &other in others {
-                    scene
+                    setup
                         .firewall
                         .drop_packets(first, cluster.peer_port(other))?;
-                    scene
+                    setup
                         .firewall
                         .drop_packets(other, cluster.peer_port(first))?;
                 }
                 cluster.set_priority(first, 1)?;
-                // That is time for two transfers.
+                // Leave time for two leadership transfers.
                 sleep(40 * ELECTION_TIMEOUT).await;
             }
             Self::StallingPreferred => {

@@ -6,7 +6,7 @@ use std::process::Command;
 
 use anyhow::{Context, Result};
 
-use crate::programs::printed;
+use crate::programs::run_for_stdout;
 
 /// The group in which a node must run. No account has it, and neither has a node of another run.
 pub(super) fn group_of(node: usize) -> u32 {
@@ -60,6 +60,6 @@ impl Drop for Firewall {
 
 fn iptables(table: &str, action: &str, rule: &str) -> Result<()> {
     let mut command = Command::new("iptables");
-    printed(command.args(["-t", table, action]).args(rule.split(' ')))?;
+    run_for_stdout(command.args(["-t", table, action]).args(rule.split(' ')))?;
     Ok(())
 }

@@ -11,7 +11,7 @@ use tokio::time::sleep;
 
 pub(crate) use self::faults::Fault;
 use self::writers::Writers;
-use crate::cells::Shape;
+use crate::load_matrix::Shape;
 use crate::cluster::Side;
 use crate::run::Run;
 use crate::table::Table;
@@ -23,9 +23,9 @@ const LONG_PAUSES: &str = "pauses over 1.2 s";
 
 const KEYS: u32 = 1000;
 /// The time of load before the fault.
-const BEFORE: Duration = Duration::from_millis(500);
+const LOAD_BEFORE_FAULT: Duration = Duration::from_millis(500);
 /// The time without a pause that ends a measurement. It shows whether there is a second pause.
-const AFTER: Duration = Duration::from_secs(1);
+const STEADY_TIME: Duration = Duration::from_secs(1);
 /// A measurement ends this long after the fault, even if writes have not resumed.
 const PAUSE_MAX: Duration = Duration::from_secs(30);
 
@@ -49,18 +49,18 @@ async fn measure_fault(run: &Run, fault: Fault, side: Side, table: &mut Table) -
         keys: KEYS,
         value_size: fault.value_size().unwrap_or(run.value_size),
     };
-    let (mut cluster, keys) = shape.filled(run, side).await?;
-    let mut scene = fault.prepare(&mut cluster).await?;
-    let writers = Writers::start(&cluster, &scene.spared, &keys).await?;
+    let (mut cluster, keys) = shape.start_filled(run, side).await?;
+    let mut setup = fault.prepare(&mut cluster).await?;
+    let writers = Writers::start(&cluster, &setup.spared, &keys).await?;
 
     // The fault comes at a random time between two heartbeats.
-    sleep(BEFORE + Duration::from_millis(fastrand::u64(0..100))).await;
+    sleep(LOAD_BEFORE_FAULT + Duration::from_millis(fastrand::u64(0..100))).await;
     writers.begin();
-    fault.inject(&mut cluster, &mut scene).await?;
+    fault.inject(&mut cluster, &mut setup).await?;
 
     let injected = Instant::now();
-    sleep(AFTER).await;
-    while !writers.have_been_steady_for(AFTER) && injected.elapsed() < PAUSE_MAX {
+    sleep(STEADY_TIME).await;
+    while !writers.have_been_steady_for(STEADY_TIME) && injected.elapsed() < PAUSE_MAX {
         sleep(Duration::from_millis(20)).await;
     }
 

@@ -18,11 +18,11 @@ use crate::load::Keys;
 use crate::table::Sample;
 
 /// The interval between two writes of a client.
-const EVERY: Duration = Duration::from_millis(5);
+const WRITE_INTERVAL: Duration = Duration::from_millis(5);
 /// The time limit for a write. It is shorter than an election, so clients soon give up writes to
 /// the dead leader.
-const REQUEST_WITHIN: Duration = Duration::from_secs(1);
-/// A shorter time between two acknowledgements does not delay the end of a measurement.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
+/// The longest time between two acknowledgements that does not delay the end of a measurement.
 const SHORT_PAUSE: Duration = Duration::from_millis(200);
 const LONG_PAUSE: Duration = Duration::from_millis(1200);
 
@@ -48,7 +48,7 @@ struct Pauses {
     /// The end of the last pause that was not short.
     steady_since: Instant,
     longest: Duration,
-    long_ones: u32,
+    long_count: u32,
 }
 
 impl Pauses {
@@ -57,7 +57,7 @@ impl Pauses {
             acknowledged_at: now,
             steady_since: now,
             longest: Duration::ZERO,
-            long_ones: 0,
+            long_count: 0,
         }
     }
 
@@ -66,7 +66,7 @@ impl Pauses {
         self.acknowledged_at = now;
 
         self.longest = self.longest.max(pause);
-        self.long_ones += u32::from(pause > LONG_PAUSE);
+        self.long_count += u32::from(pause > LONG_PAUSE);
         if pause > SHORT_PAUSE {
             self.steady_since = now;
         }
@@ -105,14 +105,14 @@ impl Writers {
         let mut tasks = JoinSet::new();
         let etcd_api = Group::new(keys);
         for &node in nodes {
-            let client = Etcd::connect(cluster.endpoint(node), REQUEST_WITHIN).await?;
+            let client = Etcd::connect(cluster.endpoint(node), REQUEST_TIMEOUT).await?;
             tasks.spawn(write(Backend::Etcd(client), etcd_api.clone()));
         }
 
         let mut own_protocol = None;
         if cluster.side() != Side::Etcd {
             let group = Group::new(keys);
-            let client = cluster.connect_to(nodes[0], REQUEST_WITHIN).await?;
+            let client = cluster.connect_to(nodes[0], REQUEST_TIMEOUT).await?;
             tasks.spawn(write(client, group.clone()));
             own_protocol = Some(group);
         }
@@ -141,7 +141,7 @@ impl Writers {
             .all(|group| group.pauses().is_steady(Instant::now(), duration))
     }
 
-    /// Stops the clients, and returns what they have seen.
+    /// Stops the clients, and returns the pauses that they have observed.
     pub(super) async fn finish(mut self) -> Result<Sample> {
         // A pause that has not ended counts until now.
         for group in self.groups() {
@@ -153,7 +153,7 @@ impl Writers {
             sample.push((OWN_PROTOCOL, group.longest_ms()));
         }
         sample.push((ETCD_API, self.etcd_api.longest_ms()));
-        sample.push((LONG_PAUSES, self.etcd_api.pauses().long_ones.into()));
+        sample.push((LONG_PAUSES, self.etcd_api.pauses().long_count.into()));
 
         for group in self.groups() {
             group.stop.store(true, Ordering::Relaxed);
@@ -167,7 +167,7 @@ impl Writers {
 
 /// Starts a write every few milliseconds, until the group is stopped.
 async fn write(mut backend: Backend, group: Arc<Group>) {
-    let mut ticks = interval(EVERY);
+    let mut ticks = interval(WRITE_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
     let mut puts = JoinSet::new();
 
@@ -196,7 +196,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_pause_counts_when_it_ends() {
+    fn a_write_pause_is_recorded_at_the_next_acknowledgement() {
         let start = Instant::now();
         let second = Duration::from_secs(1);
         let mut pauses = Pauses::new(start);
@@ -205,7 +205,7 @@ mod tests {
         for tenth in 50..=60 {
             pauses.record_acknowledgement(start + second * tenth / 10);
         }
-        assert_eq!((pauses.longest, pauses.long_ones), (5 * second, 1));
+        assert_eq!((pauses.longest, pauses.long_count), (5 * second, 1));
         assert!(pauses.is_steady(start + 6 * second, second));
         assert!(!pauses.is_steady(start + 6 * second, 2 * second));
     }

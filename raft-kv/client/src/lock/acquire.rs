@@ -19,7 +19,7 @@ use crate::{Cause, Client, Failure, Lease};
 
 /// The default time to live of a lock's lease.
 const TTL: Duration = Duration::from_secs(10);
-/// How long to try to delete the client's key after it gave up waiting.
+/// How long a client that has stopped waiting tries to delete its key from the queue.
 const GIVE_UP_MAX: Duration = Duration::from_secs(1);
 
 /// A request for a lock; `.await` acquires it. See [`Client::lock`].
@@ -158,7 +158,8 @@ impl Acquire {
         self
     }
 
-    /// Does not wait: if the client would have to, the error is [`LockError::Taken`].
+    /// Makes the request fail with [`LockError::Taken`] instead of waiting, if the lock is not
+    /// free.
     #[doc(alias = "try_lock")]
     pub fn try_once(mut self) -> Acquire {
         self.once = true;
@@ -166,8 +167,9 @@ impl Acquire {
     }
 
     /// Acquires the lock. A client that cannot reach the cluster for longer than its time to live
-    /// loses its place, and queues again at the end. With a [shared lease](Self::lease), the error is
-    /// [`LockError::Lost`] instead. Dropping the future leaves the queue, in the background.
+    /// loses its position, and queues again at the end. With a [shared lease](Self::lease), the
+    /// error is [`LockError::Lost`] instead. Dropping the future leaves the queue, in the
+    /// background.
     ///
     /// # Errors
     /// See [`LockError`].
@@ -201,7 +203,8 @@ impl Acquire {
         Ok(())
     }
 
-    /// When a client that starts now stops waiting.
+    /// The time at which an acquisition that starts now stops waiting. `None` if it waits without a
+    /// limit.
     pub(super) fn deadline(&self) -> Option<Instant> {
         self.wait.and_then(|wait| Instant::now().checked_add(wait))
     }
@@ -212,7 +215,7 @@ impl Acquire {
             key,
             lease,
             value: self.value.clone(),
-            // No condition counts keys. So a client tries a semaphore by entering its queue.
+            // A condition cannot count keys. So to try a semaphore, a client must enter its queue.
             only_if_free: self.once && self.limit == 1,
             limit: Some(self.limit),
         }
@@ -245,7 +248,8 @@ impl Acquire {
         }
 
         if self.once {
-            // The position has no values, and may not reach to the holder.
+            // Read the holder's key, because the position has no values, and may not include the
+            // holder.
             let query = lock_queue::front_query(&self.name, 1);
             let (_, queue) = read(&self.client, query, false).await?;
             let holder = queue.kvs.into_iter().next().ok_or(LockError::Lost)?;
@@ -274,7 +278,8 @@ impl Acquire {
             }
 
             tokio::select! {
-                // The error of the watch says why the lease is lost, if the cluster was replaced.
+                // Prefer the watch's error, which says why the lease is lost if the cluster was
+                // replaced.
                 biased;
                 advanced = contender.advance() => advanced?,
                 () = lease.lost() => return Err(LockError::Lost),
@@ -299,8 +304,9 @@ impl Acquire {
         let (key, entered) = SharedKey::enter(&client, lease.share(), entry);
 
         let wait_for_lock = async {
-            let enter_by = self.client.deadline();
-            let enter_by = deadline.map_or(enter_by, |deadline| deadline.min(enter_by));
+            let request_deadline = self.client.deadline();
+            let enter_by =
+                deadline.map_or(request_deadline, |deadline| deadline.min(request_deadline));
             let position = match timeout_at(enter_by, entered).await {
                 Ok(Ok(entered)) => created(entered?)?,
                 Ok(Err(_)) => return Err(LockError::Lost),
@@ -322,17 +328,16 @@ impl Acquire {
             }
             Err(error) => error,
         };
-        Err(
-            match (error, key.leave(&client.timeout(GIVE_UP_MAX)).await) {
-                (LockError::TimedOut, Err(WriteError::Unknown(failure))) => {
-                    timed_out(Some(failure))
-                }
-                (error, _) => error,
-            },
-        )
+        let deleted = key.leave(&client.timeout(GIVE_UP_MAX)).await;
+        match (error, deleted) {
+            (LockError::TimedOut, Err(WriteError::Unknown(failure))) => {
+                Err(timed_out(Some(failure)))
+            }
+            (error, _) => Err(error),
+        }
     }
 
-    /// Grants a lease and waits for the lock. Does both again after an outage.
+    /// Grants a lease and waits for the lock. After an outage, queues again with a new lease.
     async fn with_own_lease(
         &self,
         deadline: Option<Instant>,
@@ -384,34 +389,36 @@ impl Acquire {
 /// Why an attempt did not acquire the lock.
 enum AttemptError {
     Failed(LockError),
-    /// The client was in the queue and could not reach the cluster for longer than this lease
-    /// lives. It queues again.
+    /// The client was in the queue, but could not reach the cluster before its lease expired. It
+    /// queues again.
     Outage {
         lease: LeaseId,
-        /// The last request, if it got no answer. None if the cluster answers again.
+        /// The failure of the last request, if it got no response. `None` if the cluster responds
+        /// again.
         unanswered: Option<Failure>,
     },
 }
 
-/// The error of a client that has waited long enough. If no node answered its last request, it does
-/// not know whether another client still holds the lock.
+/// The error for an acquisition that has reached its deadline. If no node responded to the last
+/// request, the client does not know whether another client still holds the lock.
 fn timed_out(unanswered: Option<Failure>) -> LockError {
     unanswered.map_or(LockError::TimedOut, LockError::Unavailable)
 }
 
-/// Whether no node answered in time.
+/// Whether the error means that no node responded in time.
 fn is_timeout(error: &LockError) -> bool {
     matches!(error, LockError::Unavailable(failure) if failure.cause == Cause::Deadline)
 }
 
-/// One lease, and the key in the queue that lives by it.
+/// One attempt to acquire a lock: it grants a lease, and queues a key that is bound to the lease.
 struct Attempt<'a> {
     acquire: &'a Acquire,
-    /// For the requests until the client is in the queue.
+    /// The client for the requests that grant the lease and enter the queue. It has their deadline.
     request_client: &'a Client,
+    /// The client for waiting and for holding the lock. It has no deadline.
     client: &'a Client,
     deadline: Option<Instant>,
-    /// The lease of the attempt before, if an outage ended that one.
+    /// The lease of the previous attempt, if an outage ended that attempt.
     previous_lease: Option<LeaseId>,
 }
 
@@ -422,7 +429,7 @@ impl Attempt<'_> {
     ) -> Result<Lock, AttemptError> {
         let lease = tokio::select! {
             granted = self.grant() => granted.map_err(|error| match (self.previous_lease, error) {
-                // The outage is not over, so this is no reason to give up.
+                // The outage continues, so the client keeps trying.
                 (Some(lease), LockError::Unavailable(failure))
                     if failure.cause == Cause::Deadline =>
                 {
@@ -432,7 +439,7 @@ impl Attempt<'_> {
                 (_, error) => AttemptError::Failed(error),
             })?,
             () = &mut given_up => {
-                // The former key may still be in the queue.
+                // The key of the previous attempt may still be in the queue.
                 if let Some(previous_lease) = self.previous_lease {
                     let _ = self.client.timeout(GIVE_UP_MAX).revoke(previous_lease).await;
                 }
@@ -454,13 +461,13 @@ impl Attempt<'_> {
             Err(error) => error,
         };
 
-        // Read now, because the next step ends the lease.
+        // Check for expiry now, because the next step ends the lease.
         let id = lease.id();
         let expired = lease.is_expired();
         // Ending the lease deletes the client's key, which removes it from the queue.
         let unanswered = lease.give_up(GIVE_UP_MAX).await;
 
-        // A client that lost its place because it could not renew its lease queues again.
+        // A client that lost its position because it could not renew its lease queues again.
         let lost_place = entered && expired;
         let outage = match &error {
             LockError::Lost => lost_place,
@@ -482,7 +489,7 @@ impl Attempt<'_> {
 
     /// Grants the lease of this attempt.
     async fn grant(&self) -> Result<Lease, LockError> {
-        // A try that fails costs one read, and writes nothing.
+        // With `try_once`, check the queue first, so that a failure costs one read and no write.
         if self.acquire.once {
             self.acquire.check_free(self.request_client).await?;
         }
@@ -493,8 +500,8 @@ impl Attempt<'_> {
             .await?;
 
         if let Some(previous_lease) = self.previous_lease {
-            // A new leader gives every lease its full time again. Without this, the client could
-            // wait for its own former key.
+            // Revoke the previous lease, or the client could wait for its own former key: a new
+            // leader restarts the time to live of every lease.
             match self.request_client.revoke(previous_lease).await {
                 Ok(_) | Err(WriteError::Refused(_)) => {}
                 Err(error) => return Err(error.into()),
@@ -521,7 +528,7 @@ impl Attempt<'_> {
     }
 }
 
-/// Puts a client's key into the queue, with one of the entry's transactions.
+/// Puts a client's key into the queue, by sending `transaction`, which `entry` has built.
 pub(super) async fn enter(
     client: &Client,
     entry: &Entry,
@@ -533,18 +540,18 @@ pub(super) async fn enter(
     }
 }
 
-/// The position of a key that this acquisition has created.
+/// Returns the position of the key if this acquisition has created it, or else the matching error.
 pub(super) fn created(entered: Entered) -> Result<Position, LockError> {
     match entered {
         Entered::Created(position) => Ok(position),
         Entered::Taken { holder } => Err(taken(holder)),
         Entered::OtherLimit { holder, limit } => Err(other_limit(holder, limit)),
-        // Somebody else has put the key, and may rely on it.
+        // Another client has put the key, and may rely on it.
         Entered::Found { .. } => Err(LockError::Lost),
     }
 }
 
-/// The error of a client that does not wait.
+/// The error for a client that does not wait, if `holder` holds the lock.
 fn taken(holder: KeyValue) -> LockError {
     match holder.lease {
         0 => LockError::Blocked { key: holder.key },
@@ -552,7 +559,7 @@ fn taken(holder: KeyValue) -> LockError {
     }
 }
 
-/// The error of a client whose limit is not that of the queue.
+/// The error for a client whose semaphore limit differs from the limit of the queue.
 fn other_limit(holder: KeyValue, limit: usize) -> LockError {
     match holder.lease {
         0 => LockError::Blocked { key: holder.key },

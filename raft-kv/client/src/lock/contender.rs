@@ -1,4 +1,5 @@
-//! Sends the reads and watches that the [recipe](crate::lock_queue) asks for.
+//! `Contender`: tracks a position in a lock queue, with the reads and watches that the
+//! [recipe](crate::lock_queue) asks for.
 
 use std::future::poll_fn;
 use std::task::{Context, Poll};
@@ -14,7 +15,8 @@ use crate::{Cause, Client};
 
 /// The pause before another attempt, if there are too many watches or the cluster is unavailable.
 pub(super) const RETRY_PAUSE: Duration = Duration::from_secs(1);
-/// A working watch reports progress more often than this. A silent one may wait for capacity.
+/// How long a watch may be silent before the client reads its position again. A working watch
+/// reports progress more often, and a silent watch may be waiting for capacity.
 const SILENCE_MAX: Duration = Duration::from_secs(30);
 
 /// A client that waits for a lock or holds it, and follows the queue.
@@ -22,19 +24,20 @@ const SILENCE_MAX: Duration = Duration::from_secs(30);
 pub struct Contender {
     client: Client,
     position: Position,
-    /// The watches of the position. Empty until they are needed.
+    /// The watches that keep the position up to date. Empty until they are needed.
     watches: Vec<QueueWatch>,
 }
 
 #[derive(Debug)]
 struct QueueWatch {
     watch: Watch,
-    /// When it began, or last reported something.
+    /// When the watch was opened, or last delivered an update.
     heard_at: Instant,
 }
 
 impl Contender {
-    /// Follows a position. Each request of `client` must have a time limit of its own.
+    /// Creates a contender that tracks `position`. Each request of `client` must have its own
+    /// timeout.
     pub fn new(client: Client, position: Position) -> Self {
         Self {
             client,
@@ -43,21 +46,21 @@ impl Contender {
         }
     }
 
-    /// What the client knows now.
+    /// The client's last known position in the queue.
     pub fn position(&self) -> &Position {
         &self.position
     }
 
-    /// Discards what the client knows, so that the next step reads its position.
+    /// Marks the position as unknown, so that the next [`advance`](Self::advance) reads it again.
     pub fn forget(&mut self) {
         self.position.on_gap();
     }
 
-    /// Waits for the next answer, which may not change the position. The future may be dropped and
-    /// called again without a loss.
+    /// Updates the position with the next read or watch update, which may leave it unchanged. This
+    /// method is cancel safe.
     ///
     /// # Errors
-    /// If the client may not read the queue, or waiting for the cluster is no use.
+    /// If the client may not read the queue, or retrying is pointless.
     pub async fn advance(&mut self) -> Result<(), WatchError> {
         if let Some(query) = self.position.query() {
             self.watches.clear();
@@ -67,7 +70,7 @@ impl Contender {
         if self.watches.is_empty() {
             self.open_watches()?;
         }
-        let heard_at = self.watches.iter().map(|it| it.heard_at).min();
+        let heard_at = self.watches.iter().map(|watch| watch.heard_at).min();
         let silent_at = heard_at.unwrap_or_else(Instant::now) + SILENCE_MAX;
         let error = match timeout_at(silent_at, poll_fn(|cx| self.poll_watches(cx))).await {
             Ok(Ok(())) => return Ok(()),
@@ -109,8 +112,9 @@ impl Contender {
         Ok(())
     }
 
-    /// Passes on all updates that have arrived, and is ready if there were any. So the client does
-    /// not take the lock if the deletion of its own key has arrived too.
+    /// Applies all watch updates that have arrived to the position, and is ready if there were any.
+    /// Applying all of them keeps the client from taking the lock if the deletion of its own key
+    /// has arrived too.
     fn poll_watches(&mut self, context: &mut Context<'_>) -> Poll<Result<(), WatchError>> {
         let mut polled = Poll::Pending;
         for QueueWatch { watch, heard_at } in &mut self.watches {

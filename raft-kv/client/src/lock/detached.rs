@@ -76,7 +76,7 @@ impl AcquireDetached {
     /// queue, and the error is [`LockError::GivenUp`].
     ///
     /// # Errors
-    /// Those of [`acquire`](Self::acquire).
+    /// The same errors as for [`acquire`](Self::acquire).
     pub async fn acquire_unless(
         self,
         given_up: impl Future<Output = ()>,
@@ -92,7 +92,7 @@ impl AcquireDetached {
             () = until(deadline) => return Err(LockError::Unavailable(client.inner.timed_out())),
             () = &mut given_up => return Err(LockError::GivenUp),
         };
-        // This is not interrupted, because only its reply tells which write to take back.
+        // Do not interrupt entering the queue, because only its reply tells which write to undo.
         let position = match self.enter().await? {
             // An earlier call has acquired the lock (rule 2).
             Entered::Found { position, .. } if position.has_turn() => {
@@ -107,7 +107,7 @@ impl AcquireDetached {
         let has_waited = !position.has_turn();
         let wait_for_lock = async {
             let held = self.wait_for_turn(&client, position).await?;
-            // The new holder gets the whole time to live.
+            // Renew the lease, so that the new holder gets the whole time to live.
             if has_waited {
                 client.keep_alive(self.lease).await?;
             }
@@ -170,7 +170,7 @@ impl AcquireDetached {
         }
     }
 
-    /// Protects the key of a new holder from delayed deletions (rule 3).
+    /// Writes a new holder's key again, to protect it from delayed deletions (rule 3).
     async fn rewrite(
         &self,
         client: &Client,
@@ -184,7 +184,8 @@ impl AcquireDetached {
 
 into_future!(AcquireDetached::acquire -> DetachedLock, LockError);
 
-/// Unlike with other locks, the caller has to clean up after a write with an unknown outcome.
+/// Converts a write error, but preserves an unknown outcome: with a detached lock, the caller has
+/// to clean up after it.
 fn write_failed(error: WriteError) -> LockError {
     match error {
         WriteError::Unknown(failure) => LockError::Unknown(failure),

@@ -1,4 +1,4 @@
-//! Why a lock was not acquired.
+//! `LockError`, and its conversions from the errors of other requests.
 
 use bytes::Bytes;
 use raft_kv_api::{KeyValue, Refusal, escape};
@@ -25,14 +25,15 @@ pub enum LockError {
     /// Other clients hold or wait for the lock with another [limit](Acquire::limit).
     #[error("other clients use this lock with the limit {limit}")]
     OtherLimit {
-        /// Their limit. It is 1 for a plain lock, and for the clients of etcd.
+        /// The limit that the other clients use. It is 1 for a plain lock, and for the clients of
+        /// etcd.
         limit: usize,
     },
     /// The [limit](Acquire::limit) is 0, or too high.
     #[error("the limit of a semaphore must be from 1 to {LIMIT_MAX}")]
     InvalidLimit,
     /// The lock was not free within the time given to [`wait`](Acquire::wait). If the cluster does
-    /// not answer by then, the error is [`Unavailable`](LockError::Unavailable) instead.
+    /// not respond by then, the error is [`Unavailable`](LockError::Unavailable) instead.
     #[error("timed out waiting for the lock")]
     TimedOut,
     /// The caller stopped waiting.
@@ -50,16 +51,16 @@ pub enum LockError {
     /// become free.
     #[error("the key \"{}\" blocks the lock for ever, because it has no lease", escape(.key))]
     Blocked {
-        /// The key.
+        /// The key that blocks the lock.
         key: Bytes,
     },
     /// The request breaks a rule or a limit. Trying again does not help.
     #[error("{0}")]
     Refused(WriteRefusal),
-    /// No node answered in time.
+    /// No node responded in time.
     #[error("{0}")]
     Unavailable(Failure),
-    /// No node answered in time, so the key of a [detached](Acquire::detached) lock may hold the
+    /// No node responded in time, so the key of a [detached](Acquire::detached) lock may hold the
     /// lock, or wait for it. Repeat the call, or release the lock.
     #[error("outcome unknown, the lease may hold the lock or wait for it: {0}")]
     Unknown(Failure),
@@ -104,7 +105,7 @@ impl From<WatchError> for LockError {
         match error {
             WatchError::Refused(error) => LockError::Refused(WriteRefusal::Request(error)),
             WatchError::Unavailable(failure) => LockError::Unavailable(failure),
-            // Handled where it happens.
+            // `Contender::advance` recovers from a compaction, so this error is unexpected here.
             WatchError::Compacted { .. } => LockError::Unavailable(Cause::Protocol.into()),
         }
     }

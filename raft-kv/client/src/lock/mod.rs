@@ -65,19 +65,21 @@ pub struct Lock {
     key: Bytes,
     token: Token,
     lease: Lease,
-    /// Deletes the key, if the lease is shared. Otherwise, the end of the lease does that.
+    /// The guard that deletes the lock's key, if the lease is shared. Otherwise, revoking the lease
+    /// deletes the key.
     shared_key: Option<SharedKey>,
     loss: Loss,
-    /// Reports the loss when the key is deleted.
+    /// The task that watches the key, and marks the lock as lost when the key is deleted.
     guard: JoinSet<()>,
 }
 
 /// Records that a lock has lost its key.
 #[derive(Debug)]
 enum Loss {
-    /// Without its key, the lock's own lease is of no use. So the lease is lost with the key.
+    /// The lock has its own lease, which is useless without the key. So the lease is marked as lost
+    /// and revoked.
     OfLease(Lease),
-    /// A shared lease lives on.
+    /// The lease is shared and lives on, so a flag records the loss of the key.
     OfKey(watch::Sender<bool>),
 }
 
@@ -92,7 +94,9 @@ impl Loss {
     async fn report(&self) {
         match self {
             Self::OfLease(lease) => lease.end_and_revoke().await,
-            Self::OfKey(is_lost) => drop(is_lost.send_replace(true)),
+            Self::OfKey(is_lost) => {
+                is_lost.send_replace(true);
+            }
         }
     }
 
@@ -104,8 +108,10 @@ impl Loss {
     async fn key_lost(&self) {
         match self {
             Self::OfLease(_) => std::future::pending().await,
-            // This cannot fail, because the sender lives as long.
-            Self::OfKey(is_lost) => drop(is_lost.subscribe().wait_for(|it| *it).await),
+            // Waiting cannot fail, because `self` keeps the sender alive.
+            Self::OfKey(is_lost) => {
+                let _ = is_lost.subscribe().wait_for(|lost| *lost).await;
+            }
         }
     }
 }
@@ -115,7 +121,7 @@ async fn guard_key(mut holder: Contender) {
     while !holder.position().is_gone() {
         match holder.advance().await {
             Ok(()) => {}
-            // Until the cluster answers again, only the lease tells whether the lock is held.
+            // Until the cluster responds again, only the lease tells whether the lock is held.
             Err(WatchError::Unavailable(failure)) if failure.cause != Cause::Closed => {
                 sleep(RETRY_PAUSE).await;
             }
@@ -238,16 +244,16 @@ impl Lock {
     /// [shared lease](Acquire::lease), the client keeps trying until it has lost the lease.
     #[doc(alias = "unlock", alias = "resign")]
     pub async fn release(self) -> Result<bool, WriteError> {
-        // Read first, because the lease ends below.
+        // Check for a loss first, because the lease ends below.
         let held = !self.is_lost();
-        // It would take the deletion of the key for a loss of the lock.
+        // Stop the key watcher, which would mistake the deletion below for a loss of the lock.
         drop(self.guard);
 
         if let Some(key) = self.shared_key {
             return Ok(key.leave(&self.client).await? && held);
         }
         match self.lease.revoke().await {
-            // If no key was deleted, somebody else had deleted it before.
+            // If the revocation deleted no key, another client had already deleted it.
             Ok(revoked) => Ok(held && revoked.count > 0),
             Err(WriteError::Refused(WriteRefusal::Store(Refusal::NoSuchLease))) => Ok(false),
             Err(error) => Err(error),

@@ -1,8 +1,8 @@
-//! The key of an acquisition that shares its lease.
+//! The queue key of a lock that shares its lease with other locks or keys.
 //!
 //! The lease outlives the acquisition, so a key that is left behind would block the lock. A task
-//! therefore owns the key: it learns the outcome of the put even if the caller has gone, and repeats
-//! the deletion until a minute after the lease is lost.
+//! therefore owns the key: it learns the outcome of the put even if the caller has gone, and
+//! retries the deletion until a minute after the lease is lost.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -19,17 +19,18 @@ use crate::releases::{Release, Releases};
 use crate::write::{WriteError, write};
 use crate::{Client, Lease};
 
-/// How long the task goes on after the lease is lost. The lease usually ends and takes the key with
-/// it, but the caller may have [taken over](Lease::into_id) its renewals.
+/// How long the task keeps trying to delete the key after the lease is lost. The lease usually
+/// expires and deletes the key, but the caller may have [taken over](Lease::into_id) its renewals.
 const AFTER_LOSS_MAX: Duration = Duration::from_secs(60);
 
-/// Whether a deletion has found the key.
+/// The result of deleting a queue key: whether the key still existed.
 type Left = Result<bool, WriteError>;
 
-/// A key in a queue. Dropping it deletes the key in the background.
+/// A key in a lock queue that is bound to a shared lease. Dropping it deletes the key in the
+/// background.
 #[derive(Debug)]
 pub(super) struct SharedKey {
-    /// Tells the task to delete the key. None once it was told.
+    /// Sends the deletion request to the task that owns the key. `None` after the request was sent.
     leave: Option<oneshot::Sender<Leave>>,
     releases: Releases,
 }
@@ -37,7 +38,7 @@ pub(super) struct SharedKey {
 /// A request to the task that owns a key, to delete it.
 #[derive(Debug)]
 struct Leave {
-    /// Gets the result of the first attempt.
+    /// Where to send the result of the first attempt to delete the key.
     report: oneshot::Sender<Left>,
     release: Release,
 }
@@ -48,22 +49,24 @@ impl Drop for SharedKey {
     }
 }
 
-/// A key that no other acquisition has. So acquisitions with the same name and lease queue up like
-/// all others.
+/// Returns a queue key that no other acquisition has, so that acquisitions with the same name and
+/// lease exclude each other.
 pub(super) fn fresh_key(name: &[u8], limit: usize, lease: LeaseId) -> Bytes {
-    // Only the process that has granted a lease can share it.
+    // A counter per process is enough, because only the process that has granted a lease can share
+    // it.
     static NEXT: AtomicU64 = AtomicU64::new(1);
     lock_queue::numbered_key(name, limit, lease, NEXT.fetch_add(1, Ordering::Relaxed))
 }
 
 impl SharedKey {
-    /// Joins a queue. The receiver gets the result.
+    /// Spawns the task that puts the key into the queue, and later deletes it. The returned
+    /// receiver gets the result of the put.
     pub(super) fn enter(
         client: &Client,
         lease: Lease,
         entry: Entry,
     ) -> (Self, oneshot::Receiver<Result<Entered, WriteError>>) {
-        // A put that the client has given up could still be applied after the deletion.
+        // Use no timeout, because a put that timed out could still be applied after the deletion.
         let client = client.timeout(Duration::MAX);
         let (report, entered) = oneshot::channel();
         let (leave, left) = oneshot::channel();
@@ -117,7 +120,8 @@ async fn own_key(
     let entered = enter(client, entry, entry.transaction()).await;
     let deletion = match &entered {
         Ok(Entered::Created(position)) => Some(position.leave()),
-        // The token is unknown, but no other acquisition has this key.
+        // The fencing token is unknown, but no other acquisition has this key, so delete it
+        // unconditionally.
         Err(WriteError::Unknown(_)) => Some(lock_queue::delete(&entry.key, Vec::new())),
         Ok(Entered::Found { .. } | Entered::Taken { .. } | Entered::OtherLimit { .. }) | Err(_) => {
             None

@@ -1,4 +1,4 @@
-//! Refusals by access control. A follower may not know a new token or right yet.
+//! Rejections by access control. A follower may not know a new token or permission yet.
 
 use raft_kv_api::{Denied, DeniedAction, Watch, WatchReply};
 
@@ -26,7 +26,7 @@ fn a_stale_read_that_a_follower_refuses_goes_to_the_leader() {
         .take(leader, is_read(Freshness::Linearizable))
         .unwrap();
     assert!(!script.ends.contains_key(&key));
-    // The leader knows all rights.
+    // The leader knows all permissions.
     script.answer(leader, id, Err(forbidden()));
     assert_eq!(script.not_applied(key).cause, Cause::Refused(forbidden()));
 }
@@ -44,7 +44,7 @@ fn requests_end_soon_if_every_node_refuses_the_user() {
                 script.answer(node, id, Err(RequestError::Unauthenticated));
             }
         }
-        // The first refusals may come from followers that do not know a new token yet.
+        // The first rejections may come from followers that do not know a new token yet.
         assert!(round > 1 || script.ends.is_empty());
         script.advance(100);
     }
@@ -71,7 +71,7 @@ fn a_refused_watch_ends_after_several_nodes_have_refused_it() {
         script.advance(500);
     }
     assert!(script.messages.is_empty());
-    // It was allowed again meanwhile, so the next refusal is the first one.
+    // It was allowed again meanwhile, so the next rejection is the first one.
     let (id, _) = script.take(node, is_watch).unwrap();
     let progress = WatchReply::Progress { revision: 5 };
     script.answer(node, id, Ok(Reply::App(KvReply::Watch(progress))));

@@ -27,7 +27,7 @@ impl Script {
     }
 }
 
-/// Nodes that accept connections only at their current addresses, and answer writes and watches.
+/// Nodes that accept connections only at their current addresses, and serve writes and watches.
 struct Nodes {
     addresses: Vec<String>,
     /// The log index of the membership with these addresses.
@@ -52,7 +52,7 @@ impl Nodes {
         }
     }
 
-    /// Advances the time. The nodes answer at once.
+    /// Advances the time. The nodes respond at once.
     fn pass(&mut self, script: &mut Script, millis: u64) {
         for _ in 0..millis / 10 {
             while !(script.connects.is_empty() && script.sent.is_empty()) {

@@ -5,11 +5,14 @@ use raft_kv_api::wire::ProtocolVersion;
 use super::*;
 
 impl Script {
-    /// The addresses of the open attempts that the machine wants forwarded, each with its forwarder.
+    /// The addresses of the pending connections that the machine wants forwarded, each with its
+    /// forwarder.
     fn forwarded(&self) -> Vec<(&str, &str)> {
-        let forwards = self.forwards.iter();
-        let with_address = forwards.filter_map(|(forwarded, via)| {
-            let (_, address) = self.connects.iter().find(|(it, _)| it == forwarded)?;
+        let with_address = self.forwards.iter().filter_map(|(forwarded, via)| {
+            let (_, address) = self
+                .connects
+                .iter()
+                .find(|(connection, _)| connection == forwarded)?;
             Some((address.as_str(), via.as_str()))
         });
         with_address.collect()
@@ -84,7 +87,8 @@ fn a_node_of_0_1_0_is_not_asked_to_forward() {
     assert_eq!(script.forwards, []);
 }
 
-/// Lets the node at `address` say for 3 s that it knows no leader. Returns whether the client stays.
+/// Lets the node at `address` report for 3 s that it knows no leader. Returns whether the client
+/// stays connected.
 fn stays_without_leader(address: &str) -> bool {
     let mut script = Script::new(&[address]);
     script.put(10_000);
@@ -98,7 +102,8 @@ fn stays_without_leader(address: &str) -> bool {
 
     for _ in 0..30 {
         script.advance(100);
-        if let Some((id, _)) = script.take(connection, |it| matches!(it, Request::Status)) {
+        if let Some((id, _)) = script.take(connection, |request| matches!(request, Request::Status))
+        {
             script.answer(connection, id, Ok(Reply::Status(Box::new(status.clone()))));
         }
     }
@@ -120,7 +125,8 @@ fn a_client_lets_a_load_balancer_choose_again_if_its_node_keeps_refusing_its_sta
 
     for _ in 0..30 {
         script.advance(100);
-        if let Some((id, _)) = script.take(connection, |it| matches!(it, Request::Status)) {
+        if let Some((id, _)) = script.take(connection, |request| matches!(request, Request::Status))
+        {
             script.answer(connection, id, Err(RequestError::NotNow("later".into())));
         }
     }

@@ -1,8 +1,8 @@
-//! Nodes that answer late, or not at all.
+//! Nodes that respond late, or not at all.
 
 use super::*;
 
-/// A probe that was sent, if there is one.
+/// Takes the status request that was sent on a connection, if there is one.
 fn probe(script: &mut Script, connection: ConnectionId) -> Option<u64> {
     let found = script.take(connection, |request| matches!(request, Request::Status));
     found.map(|(id, _)| id)

@@ -1,5 +1,5 @@
-//! Watches and questions about leases, with scripted events. One test runs a watch against
-//! simulated nodes, with random faults.
+//! Watches and lease requests, with scripted events. One test runs a watch against simulated
+//! nodes, with random faults.
 
 use super::*;
 use raft_kv_api::wire::ProtocolVersion;
@@ -334,7 +334,7 @@ fn a_watch_does_not_pause_within_a_revision() {
     );
 }
 
-/// A node refuses every request of a revoked token, also the request to end a watch.
+/// A node rejects every request of a revoked token, also the request to end a watch.
 #[test]
 fn a_closed_watch_keeps_no_connection_open_if_its_end_is_refused() {
     let (mut script, _) = Script::led(&["a:1", "b:1"]);
@@ -358,7 +358,7 @@ fn the_end_of_a_watch_is_requested_again_after_a_temporary_refusal() {
     script.machine.close_stream(script.now, key);
     script.drain();
 
-    let is_unwatch = |it: &Request| matches!(it, Request::App(KvRequest::Unwatch { .. }));
+    let is_unwatch = |request: &Request| matches!(request, Request::App(KvRequest::Unwatch { .. }));
     let (id, _) = script.take(a, is_unwatch).unwrap();
     script.answer(a, id, Err(RequestError::NotNow("later".into())));
 
@@ -673,7 +673,7 @@ fn run_with_random_faults(seed: u64) {
                     };
                     tellers.insert(id, teller);
                 }
-                // The answer comes late, or is lost with the connection.
+                // The response comes late, or is lost with the connection.
                 Request::App(KvRequest::Unwatch { request }) if draw(2) == 0 => {
                     tellers.remove(&request);
                     script.answer(

@@ -1,4 +1,4 @@
-//! Asks for checkpoints that remove garbage or replace damaged [data files](crate::data), and
+//! Requests checkpoints that remove garbage or replace corrupt [data files](crate::data), and
 //! removes the files that are no longer needed.
 
 use std::collections::BTreeSet;
@@ -13,24 +13,24 @@ use crate::{HoldsStore, StoreJob};
 
 /// The pause between two checkpoints that are taken only to remove garbage, in ticks.
 const COLLECT_TICKS: u64 = 1000;
-/// The pause after a checkpoint that has left a damaged data file, in election timeouts.
+/// The backoff after a checkpoint that has not replaced a corrupt data file, in election timeouts.
 const CHECKPOINT_AGAIN_TIMEOUTS: u64 = 30;
 
-/// All times are in ticks since the start.
+/// Decides when the data files need an extra checkpoint. All times are in ticks since the start.
 #[derive(Debug, Default)]
 pub(super) struct Checkpoints {
     pub(super) catalog: Catalog,
     collect_at: u64,
     /// The snapshot for which retired files were removed last.
     removed_for: Index,
-    /// The data files that were known to be damaged when the last snapshot began.
+    /// The data files that were known to be corrupt when the last snapshot began.
     tried_files: BTreeSet<PathBuf>,
-    /// When they are worth another checkpoint.
+    /// When to request another checkpoint for the files in `attempted_repairs`.
     try_again_at: u64,
 }
 
 impl Checkpoints {
-    /// The snapshot replaces the data files whose damage is known now, if it can.
+    /// Records which corrupt data files the snapshot that is starting will try to replace.
     pub(super) fn on_snapshot_begun(&mut self, context: &Context<'_, impl HoldsStore>) {
         let damaged = self.catalog.damaged_files();
         self.tried_files = damaged.into_iter().map(|(path, _)| path).collect();
@@ -38,7 +38,7 @@ impl Checkpoints {
     }
 
     pub(super) fn on_snapshot_ended(&mut self) {
-        // A checkpoint that replaces a damaged file may end at the same entry as the last one.
+        // A checkpoint that replaces a corrupt file may end at the same entry as the last one.
         self.removed_for = Index::ZERO;
     }
 
@@ -80,7 +80,8 @@ impl Checkpoints {
         }
     }
 
-    /// Removes the files that only snapshots before the one in the log need, once for each.
+    /// Removes the data files that only snapshots before `recorded` need. Runs once for each
+    /// snapshot that the log records.
     pub(super) fn remove_retired(
         &mut self,
         recorded: Index,
@@ -92,9 +93,10 @@ impl Checkpoints {
         }
     }
 
-    /// Requests a checkpoint for the damaged data files. `recorded` is the snapshot in the log.
+    /// Requests a checkpoint that replaces the corrupt data files. `recorded` is the snapshot in
+    /// the log.
     ///
-    /// The node acts on new damage at once. The same damage must not cost a snapshot each time.
+    /// The node acts on new corruption at once. Known corruption is retried only after a backoff.
     pub(super) fn replace_damaged(
         &self,
         recorded: LogId,
@@ -110,7 +112,7 @@ impl Checkpoints {
         if recorded == LogId::ZERO {
             context.request_snapshot();
         } else {
-            // Unlike a request, this needs no new entry.
+            // Unlike `request_snapshot`, retaking the recorded snapshot needs no new entry.
             context.snapshot_damaged(recorded);
         }
     }

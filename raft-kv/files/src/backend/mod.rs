@@ -1,7 +1,8 @@
 //! The store as the backend of a replica. It decides what to do with its files, without I/O.
 //!
-//! The [`Keeper`] has the history files, `checkpoints.rs` the data files, and `values.rs` the
-//! values that are only there. `transfer.rs` fetches the items of another member's checkpoint.
+//! The [`HistoryKeeper`] manages the history files, `checkpoints.rs` the data files, and
+//! `evicted_values.rs` the values that are only on disk. `checkpoint_transfer.rs` fetches the items
+//! of another member's checkpoint.
 
 mod checkpoints;
 mod transfer;
@@ -37,19 +38,20 @@ use checkpoints::Checkpoints;
 use transfer::ItemTransfer;
 use values::Values;
 
-/// The number of entries whose keys are loaded into the processor's caches together.
+/// The number of entries whose keys are prefetched into the CPU caches together.
 const PREFETCHED: usize = 32;
-/// The interval between two looks for data files to remove or replace, in ticks.
+/// The interval between two checks for data files to remove or replace, in ticks.
 const TIDY_TICKS: u64 = 10;
-/// While a checkpoint is taken, a node applies at most the size of this many files. Otherwise, new
-/// values could fill the memory faster than checkpoints evict them.
+/// The limit on the entries that a node applies during a checkpoint, in multiples of a data file's
+/// size. Otherwise, new values could fill the memory faster than checkpoints evict them.
 const UNSAVED_FILES_MAX: u64 = 2;
-/// The interval between snapshots grows by the configured one for each this many keys.
+/// The snapshot interval is multiplied by the number of keys divided by this, rounded up.
 const KEYS_PER_INTERVAL: usize = 1 << 19;
 
 type Context<'a, M> = raft_node_replica::Context<'a, StoreBackend<M>>;
 
-/// The key-value store with its files. `M` is the state that contains it.
+/// The key-value store with its files, as a replica's backend. `M` is the state machine that
+/// contains the store.
 pub struct StoreBackend<M = Sessions<Store>> {
     pub machine: M,
     history: Keeper,
@@ -61,15 +63,16 @@ pub struct StoreBackend<M = Sessions<Store>> {
     /// While a snapshot is taken: the size of the entries that were applied since.
     unsaved_bytes: Option<u64>,
     waiting: Option<WaitingSnapshot>,
-    /// The last entry that this round has prepared for.
+    /// The last entry whose keys were prefetched in this round.
     prepared: Index,
-    /// When to look at the data files again, in ticks since the start.
+    /// When to check the data files for garbage and corruption again, in ticks since the start.
     tidy_at: u64,
-    /// How many snapshots had found no space when the history last looked.
+    /// The number of received snapshots that had failed on a full disk, at the last poll of the
+    /// history.
     failed_receives: u64,
 }
 
-/// A snapshot that is written when the history before a revision is in files.
+/// A snapshot whose write is delayed until the history before the revision `before` is in files.
 struct WaitingSnapshot {
     before: Revision,
     request: SnapshotRequest,
@@ -77,7 +80,7 @@ struct WaitingSnapshot {
 }
 
 impl<M: HoldsStore> StoreBackend<M> {
-    /// Creates it. It knows no data files until they are
+    /// Creates the backend. It knows no data files until they are
     /// [attached](raft_node_disk::BackendFiles::attach).
     #[must_use]
     pub fn new(mut machine: M, history: HistoryConfig, data: DataConfig) -> Self {
@@ -99,12 +102,13 @@ impl<M: HoldsStore> StoreBackend<M> {
         }
     }
 
-    /// The store.
+    /// The key-value store inside the state machine.
     pub fn store(&self) -> &Store {
         self.machine.store()
     }
 
-    /// The store and its history files. A read may change what the store does not replicate.
+    /// The store and its history files, to serve a read. The store is mutable because a read may
+    /// change state that is not replicated.
     pub fn for_reading(&mut self) -> (&mut Store, &Archive) {
         (self.machine.store_mut(), self.history.archive())
     }
@@ -114,12 +118,13 @@ impl<M: HoldsStore> StoreBackend<M> {
         &self.history
     }
 
-    /// See [`Keeper::keep_for_watchers`].
+    /// Keeps the changes from revision `from` on in memory. See
+    /// [`HistoryKeeper::keep_for_watchers`].
     pub fn keep_history_for_watchers(&mut self, from: u64) {
         self.history.keep_for_watchers(from);
     }
 
-    /// The history files, to answer a client.
+    /// The history files, to serve reads and watches of old revisions.
     pub fn archive(&self) -> &Archive {
         self.history.archive()
     }
@@ -138,14 +143,16 @@ impl<M: HoldsStore> StoreBackend<M> {
         if self.apply_waits_for_checkpoint() {
             lanes.push(Lane::Take);
         }
-        // Many changes wait for it, or old revisions cannot be read until it has stored them.
+        // Many changes wait for the history writer, or old revisions cannot be read until it has
+        // stored them.
         if self.history.has_backlog() || self.archive().is_fetching(self.store().history()) {
             lanes.push(Lane::StateWrite);
         }
         lanes
     }
 
-    /// Whether so much was applied during a checkpoint that the next entry waits for its end.
+    /// Whether so much was applied during a checkpoint that the next entry must wait until the
+    /// checkpoint ends.
     fn apply_waits_for_checkpoint(&self) -> bool {
         let unsaved_max = UNSAVED_FILES_MAX * self.data_config.file_bytes;
         // A checkpoint may wait for the history for minutes, after many keys were deleted.
@@ -154,7 +161,8 @@ impl<M: HoldsStore> StoreBackend<M> {
             && self.unsaved_bytes.is_some_and(|bytes| bytes > unsaved_max)
     }
 
-    /// Does what is needed once for several entries.
+    /// Prefetches the keys of the next entries, and checks once for all of them whether values may
+    /// be evicted.
     fn prepare(&mut self, first: &Entry, following: &[Entry]) {
         // Values can be evicted although the state fits into the memory, because the newest history
         // needs some of it.
@@ -224,7 +232,8 @@ impl<M: HoldsStore> StoreBackend<M> {
         }
     }
 
-    /// Asks for what frees space in the data files, or replaces damaged ones.
+    /// Requests the checkpoints and removals that free space in the data files, or replace corrupt
+    /// files.
     fn tidy_data_files(&mut self, context: &mut Context<'_, M>) {
         let store = self.machine.store();
         if !context.is_taking_snapshot() {
@@ -235,10 +244,11 @@ impl<M: HoldsStore> StoreBackend<M> {
         self.replace_files(context);
     }
 
+    /// Removes retired data files, and requests a checkpoint that replaces corrupt ones.
     fn replace_files(&mut self, context: &mut Context<'_, M>) {
         let retired_at = self.catalog().oldest_retirement();
         let has_damage = self.catalog().damage().is_some();
-        // A checkpoint has replaced the file, so the value is no longer needed.
+        // A checkpoint has replaced the corrupt files, so their lost values are no longer needed.
         if !has_damage {
             self.values.forget_lost();
         }
@@ -263,8 +273,8 @@ impl<M: HoldsStore> StoreBackend<M> {
             .note_full(space.failed_receives > self.failed_receives);
         self.failed_receives = space.failed_receives;
 
-        // Without a leader, this node may be partitioned. It must not conclude from unanswered
-        // requests that no member has a revision.
+        // Without a leader, this node may be partitioned. It must not conclude from requests
+        // without a response that no member has a revision.
         let sources = || context.sources_with_leader();
         let now_ms = u64::try_from(tick_times(context.ticks()).as_millis()).unwrap_or(u64::MAX);
         let store = self.machine.store_mut();
@@ -276,9 +286,9 @@ impl<M: HoldsStore> StoreBackend<M> {
         }
     }
 
-    /// A snapshot lets the log be compacted. It waits for the history files, or a crash could lose
-    /// changes that are only in memory. But only a snapshot evicts new values, so it cannot wait
-    /// while they fill the memory.
+    /// Writes the waiting snapshot once the history files have caught up. The log is compacted
+    /// after a snapshot, so a crash could otherwise lose changes that are only in memory. But only
+    /// a snapshot evicts new values, so it stops waiting when they fill the memory.
     fn poll_waiting_snapshot(&mut self, context: &mut Context<'_, M>) {
         let Some(WaitingSnapshot { before, .. }) = self.waiting else {
             return;
@@ -340,7 +350,8 @@ impl<M: HoldsStore> Backend for StoreBackend<M> {
         let garbage_since = if self.history.has_freed_compacted(store.history()) {
             self.catalog().oldest_retirement()
         } else {
-            // The history does not depend on snapshots, so this counts for all of them.
+            // Compacted history is still on disk. It does not depend on snapshots, so it counts as
+            // garbage for every snapshot.
             Some(Index::ZERO)
         };
 
@@ -422,7 +433,7 @@ impl<M: HoldsStore> Backend for StoreBackend<M> {
         }
         let image = self.machine.store_image();
 
-        // The one before may have ended in this round.
+        // The previous snapshot may have ended in this round.
         self.on_snapshot_ended();
         self.unsaved_bytes = Some(0);
         self.checkpoints.on_snapshot_begun(context);

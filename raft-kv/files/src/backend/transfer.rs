@@ -14,11 +14,11 @@ use crate::{HoldsStore, ItemsStored, StoreJob};
 
 #[derive(Debug)]
 pub(super) struct ItemTransfer {
-    /// See [`IncomingSnapshot::transfer`].
+    /// The number of the snapshot transfer. See [`IncomingSnapshot::transfer`].
     pub(super) number: u64,
     object: StoreObject,
     stage: Stage,
-    /// Rises with the comparison, and with each item that is added.
+    /// A progress counter. It rises when the missing items are known, and with each stored item.
     steps: u64,
 }
 
@@ -36,7 +36,8 @@ enum Stage {
 }
 
 impl ItemTransfer {
-    /// `list` has the ids of the checkpoint's items.
+    /// Starts a job that finds the items that this node lacks. `list` has the ids of the
+    /// checkpoint's items.
     pub(super) fn begin(
         snapshot: &IncomingSnapshot,
         list: Bytes,
@@ -67,7 +68,8 @@ impl ItemTransfer {
         }
     }
 
-    /// Lets a thread add the items that have arrived.
+    /// Passes the items that have arrived to a worker thread, and returns the state of the
+    /// transfer.
     pub(super) fn poll(
         &mut self,
         snapshot: &IncomingSnapshot,

@@ -1,5 +1,5 @@
-//! Fetches evicted values whose data file is damaged. They stay in memory until the checkpoint that
-//! replaces the file has written them.
+//! Fetches evicted values whose data file is corrupt from other members. The values stay in memory
+//! until the checkpoint that replaces the file has written them.
 
 use std::collections::VecDeque;
 
@@ -35,7 +35,8 @@ impl ValueRepair {
         }
     }
 
-    /// Goes on as long as the next value has arrived, or no node has it.
+    /// Processes the wanted items in order, as long as the next value has arrived or no node has
+    /// it.
     pub(super) fn advance(&mut self, timeout_ticks: u64) {
         while let Some(item) = self.wanted.front() {
             let arrived = self.download.arrived().next();

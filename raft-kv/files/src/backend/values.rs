@@ -1,5 +1,5 @@
-//! The values that are only in [data files](crate::data). Applying waits until they are loaded, and
-//! the node fetches damaged ones from other members.
+//! Evicted values, which are only in [data files](crate::data). An entry that reads one is applied
+//! only after the value is loaded. The node fetches corrupt values from other members.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,9 +16,10 @@ use super::value_repair::ValueRepair;
 use crate::data::{DataConfig, LostValues, take};
 use crate::{HoldsStore, StoreJob};
 
-/// About the most bytes of values that are loaded at a time.
+/// The approximate limit on the bytes of values that one job loads.
 const LOADED_BYTES_MAX: u64 = 4 << 20;
-/// A node gives up its state after this many searches for a value that others no longer need.
+/// A node discards its state after this many failed searches for a value, if other nodes have
+/// already applied the entry that reads it.
 const OVERTAKEN_MAX: u32 = 3;
 /// The pause between two searches for a value that a command reads, in ticks.
 const RETRY_TICKS: u64 = 50;
@@ -31,7 +32,7 @@ pub(super) struct Values {
     next_entry: Index,
     is_loading: bool,
     blocked: Option<Blocked>,
-    /// The damaged values that searches have not found, and their keys.
+    /// The items with corrupt values that no member has supplied. `lost_keys` has their keys.
     lost: BTreeMap<ItemId, Item>,
     lost_keys: BTreeSet<Bytes>,
     /// The items whose values were loaded for the next entry.
@@ -39,10 +40,10 @@ pub(super) struct Values {
     repair: Option<ValueRepair>,
 }
 
-/// The next entry reads a value that is damaged here.
+/// The state while the next entry cannot be applied, because it reads a corrupt value.
 #[derive(Debug, Default)]
 struct Blocked {
-    /// The damage, in words.
+    /// A description of the corruption.
     why: String,
     /// While the entry waits: when to try it again, in ticks since the start.
     retry_at: Option<u64>,
@@ -131,8 +132,8 @@ impl Values {
         self.fetch(lost.items, context);
     }
 
-    /// Begins to fetch these values. Does nothing while others are being fetched: the checkpoint or
-    /// the command that needs them tries again.
+    /// Starts to fetch corrupt values from other members. Does nothing while another fetch is
+    /// running: the checkpoint or the command that needs the values tries again.
     pub(super) fn fetch(&mut self, lost: Vec<Item>, context: &Context<'_, impl HoldsStore>) {
         if self.repair.is_none() {
             self.repair = Some(ValueRepair::new(lost, &context.sources()));
@@ -143,7 +144,7 @@ impl Values {
         self.repair.as_mut().map(|repair| &mut repair.download)
     }
 
-    /// Ends a pause that is over, and uses the values that have arrived.
+    /// Ends an expired retry delay, and repairs the values that have arrived.
     pub(super) fn poll(&mut self, context: &mut Context<'_, impl HoldsStore>) {
         if let Some(blocked) = &mut self.blocked
             && blocked.retry_at.is_some_and(|at| at <= context.ticks())
@@ -164,8 +165,8 @@ impl Values {
         self.on_fetched(repair.not_found, repair.download.applied_max(), context);
     }
 
-    /// The search for damaged values has ended. `applied_max` is the highest applied index of the
-    /// nodes that had no copy of those that were `not_found`.
+    /// Handles the end of a search for corrupt values. `applied_max` is the highest applied index
+    /// of the nodes that had no copy of the values in `not_found`.
     fn on_fetched(
         &mut self,
         not_found: Vec<Item>,
@@ -193,7 +194,7 @@ impl Values {
         blocked.retry_at = (!has_all).then_some(context.ticks() + RETRY_TICKS);
 
         // A node that is past this entry may have overwritten the value, and can send a snapshot
-        // instead. Otherwise this node keeps its files, because they are as good as any.
+        // instead. If no node is, this node keeps its files, because no other node has better ones.
         if !has_all && applied_max > context.applied() {
             blocked.overtaken += 1;
             if blocked.overtaken == OVERTAKEN_MAX {
@@ -239,7 +240,7 @@ impl Values {
         })
     }
 
-    /// A lost value that a command may read. Then no node could apply it.
+    /// Returns a lost value that `command` may read. No node could apply such a command.
     pub(super) fn lost_for(&self, command: &Bytes, store: &Store) -> Option<LostValue> {
         // Fast path: most stores have lost nothing.
         if self.lost.is_empty() {

@@ -1,4 +1,4 @@
-//! Finds the damaged data files.
+//! Scrubs the data files, and lists the corrupt ones.
 
 use std::io;
 use std::path::PathBuf;
@@ -11,7 +11,7 @@ use super::file::DataFile;
 use super::{Catalog, DataFiles, Destination};
 
 impl Catalog {
-    /// The path and the damage of each file in use that is known to be damaged.
+    /// The path and a description of each file in use that is known to be corrupt.
     pub(crate) fn damaged_files(&self) -> Vec<(PathBuf, String)> {
         let lists = self.lists();
         let files = lists.in_use.iter();
@@ -20,12 +20,15 @@ impl Catalog {
             .collect()
     }
 
-    /// Like [`damaged_files`](Self::damaged_files), with those that only a start after a crash
-    /// needs.
+    /// Like [`corrupt_files`](Self::corrupt_files), but includes retired files, which a start after
+    /// a crash would still need.
     pub(crate) fn unrepaired_files(&self) -> Vec<(PathBuf, String)> {
         let lists = self.lists();
-        let retired = lists.retired.iter().filter(|it| it.was_damaged);
-        let files = lists.in_use.iter().chain(retired.map(|it| &it.file));
+        let retired = lists.retired.iter().filter(|retired| retired.was_damaged);
+        let files = lists
+            .in_use
+            .iter()
+            .chain(retired.map(|retired| &retired.file));
         files
             .filter_map(|file| file.blocks.known_damage())
             .collect()
@@ -33,16 +36,16 @@ impl Catalog {
 }
 
 impl<F: Files> DataFiles<F> {
-    /// Reads the files in use as the next start would find them. The catalog then knows which are
-    /// damaged.
+    /// Scrubs the files in use, as the next start would find them. The catalog then knows which are
+    /// corrupt.
     pub(crate) fn check(&self, progress: &mut dyn Progress) {
-        // Only one is held at a time, so that the space of removed files becomes free.
+        // Hold only one file at a time, so that the space of removed files becomes free.
         let files: Vec<_> = self.catalog.in_use().iter().map(Arc::downgrade).collect();
         for file in files.iter().filter_map(Weak::upgrade) {
             file.blocks.check_name(&self.files);
 
-            // The open handle would hide a file that another program has replaced. If the file
-            // cannot be opened, for example because too many are, that handle has to do.
+            // Reopen the file, because the open handle would hide that another process has replaced
+            // it. If that fails, for example with too many open files, use the existing handle.
             let again = self.open_again(&file).unwrap_or_else(|_| file.clone());
             let verified = again.verify(&mut |bytes| progress.add_bytes(bytes));
             if let Some(why) = again.blocks.damage.get() {

@@ -1,7 +1,7 @@
 //! Takes a checkpoint: writes the new items, collects garbage, and evicts values.
 //!
-//! Each checkpoint finds out again, from the keys, what every file is needed for. So no counter can
-//! be wrong after a crash or a transfer.
+//! Each checkpoint recomputes from the keys which items of each file are still needed. So no usage
+//! counter can be wrong after a crash or a transfer.
 
 use std::io;
 use std::sync::Arc;
@@ -18,55 +18,57 @@ use super::file::{DataFile, item_bytes};
 use super::{Catalog, DataConfig, DataFiles, RetiredFile, find_all, take};
 use crate::blocks::is_damage;
 
-/// The files may take this many times the size of the current items. With less, a checkpoint would
-/// have to copy more items to free the same space.
+/// The limit on space amplification: the files may take this many times the size of the live items.
+/// With less, a checkpoint would have to copy more items to free the same space.
 const SPACE_FACTOR: u64 = 2;
 /// A checkpoint copies at most the size of this many files, so that it ends soon. If it has more
 /// new items, it may copy as much as these, or the garbage would grow faster than it is collected.
 const COPIED_FILES_MAX: u64 = 2;
-/// If there are more files with less than a quarter of the usual size, they are merged. Each needs
-/// a file descriptor.
+/// Small files are merged when there are more than this many, because each needs a file descriptor.
+/// A file is small if it has less than a quarter of the usual size.
 const SMALL_FILES_MAX: usize = 16;
 
 /// How a snapshot stores the items.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum SnapshotForm {
-    /// It contains them.
+    /// The snapshot contains the items.
     Whole,
-    /// It lists their ids.
+    /// The snapshot lists only the ids of the items, which are in data files.
     Checkpoint,
 }
 
-/// What a checkpoint has to do. It does not keep the map of keys in memory.
+/// The items that a checkpoint writes and evicts, and the files that it retires. A plan does not
+/// keep the store's map of keys in memory.
 pub(crate) struct Plan {
-    /// The ids of all current items.
+    /// The ids of all live items.
     pub(crate) ids: ItemIds,
     /// The items that no file has, in the order of their ids.
     new: Vec<Item>,
-    /// The current items of the retired files, in the same order.
+    /// The live items of the retired files, in the order of their ids.
     copied: Vec<Item>,
-    /// The files that are not needed afterwards.
+    /// The files that are no longer needed after the checkpoint.
     retired: Vec<Usage>,
     /// The items whose values exceed the memory for values.
     evicted: Vec<Item>,
 }
 
-/// An item of the checkpoint.
+/// An item that the checkpoint lists, and where it is stored.
 struct Current<'a> {
     id: ItemId,
     item: &'a Item,
     bytes: u64,
     location: Option<ValueLocation>,
-    /// The position of its file among those in use.
+    /// The position of the item's file among the files in use, newest first. None if no file has
+    /// it.
     file: Option<u32>,
 }
 
-/// A file in use.
+/// A data file in use, and how much of it is live.
 struct Usage {
     file: Arc<DataFile>,
-    /// The size of the current items that no newer file has.
+    /// The size of the live items in this file that no newer file has.
     needed_bytes: u64,
-    /// The number of these items.
+    /// The number of live items in this file that no newer file has.
     needed_items: usize,
     is_retired: bool,
 }
@@ -80,7 +82,7 @@ impl Catalog {
         }
     }
 
-    /// The form that a snapshot at this entry must have, because it replaces a damaged one. The log
+    /// The form that a snapshot at index `at` must have, if it replaces a corrupt one. The log
     /// refers to the checksum of that file, which may come from a node that chose another form.
     pub(crate) fn required_form(&self, at: Index) -> Option<SnapshotForm> {
         let (newest, form) = self.lists().newest_snapshot?;
@@ -90,7 +92,7 @@ impl Catalog {
     /// Whether the files are clearly larger than a checkpoint of this store would leave them.
     pub(crate) fn has_excess_garbage(&self, store: &Store, config: DataConfig) -> bool {
         let history = store.history();
-        // This is too much rather than too little, so that a checkpoint can always get below it.
+        // Overestimate the needed space, so that a checkpoint can always get below the threshold.
         let needed = store.state_bytes() + history.size(history.replicated(), Revision::MAX);
         let lists = self.lists();
         let bytes: u64 = lists.in_use.iter().map(|file| file.blocks.bytes).sum();
@@ -124,8 +126,8 @@ impl<F: Files> DataFiles<F> {
         }
 
         let mut usages = assign_files(&mut current, files);
-        let new = || current.iter().filter(|it| it.file.is_none());
-        let new_bytes: u64 = new().map(|it| it.bytes).sum();
+        let new = || current.iter().filter(|live| live.file.is_none());
+        let new_bytes: u64 = new().map(|live| live.bytes).sum();
         let copied_max = new_bytes.max(COPIED_FILES_MAX * config.file_bytes);
         retire(
             &mut usages,
@@ -135,9 +137,16 @@ impl<F: Files> DataFiles<F> {
             garbage,
         );
 
-        let is_retired = |file: u32| usages.get(file as usize).is_some_and(|it| it.is_retired);
-        let copied = current.iter().filter(|it| it.file.is_some_and(is_retired));
-        let copied = copied.map(|it| it.item.clone()).collect();
+        let is_retired = |file: u32| {
+            usages
+                .get(file as usize)
+                .is_some_and(|usage| usage.is_retired)
+        };
+        let copied = current
+            .iter()
+            .filter(|live| live.file.is_some_and(is_retired))
+            .map(|live| live.item.clone())
+            .collect();
         usages.retain(|usage| usage.is_retired);
 
         let evicted = beyond_memory(&current, config.value_memory);
@@ -145,19 +154,19 @@ impl<F: Files> DataFiles<F> {
         self.catalog.lists().has_evicted |= !evicted.is_empty();
 
         Ok(Some(Plan {
-            ids: current.iter().map(|it| it.id).collect(),
-            new: new().map(|it| it.item.clone()).collect(),
+            ids: current.iter().map(|live| live.id).collect(),
+            new: new().map(|live| live.item.clone()).collect(),
             copied,
             retired: usages,
             evicted,
         }))
     }
 
-    /// Makes all items of the checkpoint at this entry durable, and then lets `finish` make the
-    /// checkpoint itself durable.
+    /// Executes a plan: makes all items of the checkpoint at index `at` durable, and then calls
+    /// `finish`, which makes the checkpoint itself durable.
     ///
     /// # Errors
-    /// [`LostValues`](super::LostValues), or those of the file system.
+    /// [`LostValues`](super::LostValues), or an error of the file system.
     pub(crate) fn carry_out<T>(
         &self,
         mut plan: Plan,
@@ -179,7 +188,8 @@ impl<F: Files> DataFiles<F> {
         // The copies come last, because the checkpoint needs its space more than they do.
         let finished = save(&plan.new).and_then(|()| match save(&plan.copied) {
             Err(error) if is_full(&error) => {
-                // Files without current items are still removed, which makes space for next time.
+                // Files without live items are still removed, which frees space for the next
+                // checkpoint.
                 plan.retired.retain(|usage| usage.needed_bytes == 0);
                 finish()
             }
@@ -191,9 +201,13 @@ impl<F: Files> DataFiles<F> {
 
         let lists = &mut *self.catalog.lists();
         if finished.is_ok() {
-            let is_retired =
-                |file: &mut _| plan.retired.iter().any(|it| Arc::ptr_eq(&it.file, file));
-            // They are removed only when the log no longer refers to an earlier checkpoint.
+            let is_retired = |file: &mut _| {
+                plan.retired
+                    .iter()
+                    .any(|usage| Arc::ptr_eq(&usage.file, file))
+            };
+            // Retired files are removed only when the log no longer refers to an earlier
+            // checkpoint.
             let retired = lists.in_use.extract_if(.., is_retired);
             lists.retired.extend(retired.map(|file| RetiredFile {
                 at,
@@ -204,15 +218,18 @@ impl<F: Files> DataFiles<F> {
         finished
     }
 
-    /// Writes the new large values of a checkpoint that has failed because of an old one. Otherwise
-    /// they could fill the memory before another node supplies it.
+    /// Writes the new large values of a checkpoint that has failed on a corrupt old value.
+    /// Otherwise they could fill the memory before another node supplies the old value.
     fn on_lost_value(
         &self,
         items: &[Item],
         error: &io::Error,
         is_cancelled: &dyn Fn() -> bool,
     ) -> io::Error {
-        let is_unsaved = |item: &&Item| item.value_location().is_some_and(|it| it.is_unsaved());
+        let is_unsaved = |item: &&Item| {
+            item.value_location()
+                .is_some_and(|location| location.is_unsaved())
+        };
         let unsaved: Vec<Item> = items.iter().filter(is_unsaved).cloned().collect();
         // The next checkpoint tries again, and reports this error if it lasts.
         let _ = self.write(&unsaved, is_cancelled);
@@ -232,7 +249,7 @@ fn current_items(store: &Store) -> Vec<Current<'_>> {
         location: item.value_location(),
         file: None,
     }));
-    all.sort_unstable_by_key(|it| u128::from(it.id.revision) << 32 | u128::from(it.id.step));
+    all.sort_unstable_by_key(|live| u128::from(live.id.revision) << 32 | u128::from(live.id.step));
     all
 }
 
@@ -241,17 +258,17 @@ fn assign_files(current: &mut [Current<'_>], files: Vec<Arc<DataFile>>) -> Vec<U
     let usage = |(number, file): (u32, Arc<DataFile>)| {
         let mut needed_bytes = 0;
         let mut needed_items = 0;
-        let assign = |it: &mut Current<'_>| {
+        let assign = |live: &mut Current<'_>| {
             // A large value must also know its address, or it could not be evicted. It does not if
             // the log was applied again after its file was written.
-            if it.file.is_none() && it.location.is_none_or(|location| location.is_in(&*file)) {
-                it.file = Some(number);
-                needed_bytes += it.bytes;
+            if live.file.is_none() && live.location.is_none_or(|location| location.is_in(&*file)) {
+                live.file = Some(number);
+                needed_bytes += live.bytes;
                 needed_items += 1;
             }
         };
 
-        find_all(&file.ids, current, |it| it.id, assign);
+        find_all(&file.ids, current, |live| live.id, assign);
         Usage {
             file,
             needed_bytes,
@@ -270,18 +287,19 @@ fn retire(
     mut copied_max: u64,
     garbage: Garbage,
 ) {
-    let allowed = SPACE_FACTOR * usages.iter().map(|it| it.needed_bytes).sum::<u64>() + file_bytes;
+    let allowed =
+        SPACE_FACTOR * usages.iter().map(|usage| usage.needed_bytes).sum::<u64>() + file_bytes;
     // Newer items were received for a later checkpoint, which may be installed any moment.
     let has_newer = |file: &DataFile| file.ids.last().is_some_and(|id| id.revision > revision);
     let mut candidates: Vec<_> = usages
         .iter_mut()
-        .filter(|it| !has_newer(&it.file))
+        .filter(|usage| !has_newer(&usage.file))
         .collect();
-    candidates.sort_by_key(|it| it.needed_bytes * 1000 / it.file.blocks.bytes.max(1));
+    candidates.sort_by_key(|usage| usage.needed_bytes * 1000 / usage.file.blocks.bytes.max(1));
 
     let is_small = |usage: &Usage| usage.file.blocks.bytes < file_bytes / 4;
-    let merges = candidates.iter().filter(|it| is_small(it)).count() > SMALL_FILES_MAX;
-    let mut bytes: u64 = candidates.iter().map(|it| it.file.blocks.bytes).sum();
+    let merges = candidates.iter().filter(|usage| is_small(usage)).count() > SMALL_FILES_MAX;
+    let mut bytes: u64 = candidates.iter().map(|usage| usage.file.blocks.bytes).sum();
 
     for usage in candidates {
         let is_wanted = usage.needed_bytes == 0 || bytes > allowed || merges && is_small(usage);
@@ -295,10 +313,15 @@ fn retire(
     }
 }
 
-/// The large values in memory that are older than the newest ones with this size.
+/// The items whose values to evict: the large values in memory, except for the newest ones that fit
+/// into `budget_bytes`.
 fn beyond_memory(current: &[Current<'_>], mut left: u64) -> Vec<Item> {
-    let large = current.iter().rev().filter(|it| it.location.is_some());
-    let older = large.skip_while(|it| take(&mut left, it.bytes));
-    let in_memory = older.filter(|it| it.location.is_some_and(|location| location.is_in_memory));
-    in_memory.map(|it| it.item.clone()).collect()
+    current
+        .iter()
+        .rev()
+        .filter(|live| live.location.is_some())
+        .skip_while(|live| take(&mut left, live.bytes))
+        .filter(|live| live.location.is_some_and(|location| location.is_in_memory))
+        .map(|live| live.item.clone())
+        .collect()
 }

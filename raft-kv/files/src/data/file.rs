@@ -3,15 +3,15 @@
 //! # Format
 //!
 //! The name is `data-INCARNATION-NUMBER`: the incarnation of the directory in 16 hex digits, and a
-//! number of 10 digits. The content is a sequence of [blocks](crate::blocks):
+//! number of 10 digits. The content is a sequence of [blocks](crate::block_file):
 //!
 //! | blocks | content |
 //! |---|---|
 //! | any number of groups | the length of the next block's content (8 bytes, little-endian); [`Record`]s; each of their large values |
 //! | two | the [`Table`] and its offset |
 //!
-//! So a node can load its keys without reading their large values. If the table is damaged, it
-//! still finds the intact groups by their lengths.
+//! So a node can load its keys without reading their large values. If the table is corrupt, the
+//! node still finds the intact groups by their lengths.
 
 use std::io;
 use std::sync::Arc;
@@ -23,7 +23,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::blocks::{Block, BlockFile, BlockWriter, as_bytes};
 
-/// An item.
+/// An item, as it is encoded in a data file.
 #[derive(Serialize, Deserialize)]
 pub(super) struct Record<'a> {
     /// Create revision, mod revision, version and lease.
@@ -36,13 +36,14 @@ pub(super) struct Record<'a> {
     value: Value<'a>,
 }
 
-/// The value in a record.
+/// The value of a record: inline if it is small, or else in a block of its own.
 #[derive(Serialize, Deserialize)]
 pub(super) enum Value<'a> {
     Here(#[serde(serialize_with = "as_bytes")] &'a [u8]),
-    /// It is the content of the block at this offset. See [`ValueDigest`] for the others.
+    /// The value is the content of the block at `offset`. `length` and `hash` are its
+    /// [`ValueDigest`].
     InBlock {
-        /// Follows from the lengths of the values before it.
+        /// Not encoded, because it follows from the lengths of the earlier values in the group.
         #[serde(skip)]
         offset: u64,
         length: usize,
@@ -80,7 +81,7 @@ impl<'a> Record<'a> {
         Some(Item::new(self.key, value, self.owner, self.metadata()))
     }
 
-    /// The item of a record in this file. A large value is evicted.
+    /// Converts a record of `file` into an item. A large value stays on disk, as an evicted value.
     pub(super) fn item(&self, file: &Arc<DataFile>) -> Item {
         match self.value {
             Value::Here(value) => Item::new(self.key, value, self.owner, self.metadata()),
@@ -97,7 +98,7 @@ impl<'a> Record<'a> {
     }
 }
 
-/// The records of a file.
+/// The table at the end of a data file, which lists its blocks of records and their item ids.
 #[derive(Serialize, Deserialize)]
 pub(super) struct Table {
     /// The blocks of records, each with the number of records before it.
@@ -106,12 +107,12 @@ pub(super) struct Table {
     ids: Bytes,
 }
 
-/// A complete file, which is open. Its methods wait for the disk.
+/// A complete, open data file. Its methods block on disk I/O.
 pub(super) struct DataFile {
     pub(super) blocks: BlockFile,
     /// The blocks of records, each with the number of records before it.
     pub(super) record_blocks: Vec<(Block, usize)>,
-    /// In ascending order.
+    /// The ids of the file's items, in ascending order.
     pub(super) ids: Vec<ItemId>,
 }
 
@@ -128,7 +129,8 @@ impl ValueFile for DataFile {
 }
 
 impl DataFile {
-    /// Reads the table. If that fails, the file is damaged, and may lack items.
+    /// Opens a data file by reading its table. If that fails, the file is corrupt, and may lack
+    /// items.
     pub(super) fn open(blocks: BlockFile) -> Self {
         let table = blocks.read_table().and_then(|table: Table| {
             let ids = ItemIds::decode(table.ids).map_err(|error| blocks.damaged(error))?;
@@ -142,14 +144,14 @@ impl DataFile {
         };
         match table {
             Ok(table) => (file.record_blocks, file.ids) = table,
-            // Without the table, the items before the damage can still be found by a scan.
+            // Without the table, a scan can still find the items in intact groups.
             Err(_) => file.find_groups(),
         }
         file.ids.shrink_to_fit();
         file
     }
 
-    /// Finds the groups whose length and records are intact.
+    /// Rebuilds the table by scanning for the groups whose length block and records are intact.
     fn find_groups(&mut self) {
         let mut next = 0;
         while let Some(block) = self.blocks.find_after_length(next) {
@@ -178,7 +180,8 @@ impl DataFile {
         Some(self.record_blocks.get(begun.checked_sub(1)?)?.0)
     }
 
-    /// Passes the records of a block to a function. Returns where their group ends.
+    /// Reads a block, and calls `each` for its records. Returns the offset at which their group
+    /// ends.
     pub(super) fn read_records(
         &self,
         block: Block,
@@ -187,7 +190,7 @@ impl DataFile {
         self.decode_records(block, &self.blocks.read(block)?, each)
     }
 
-    /// Like [`read_records`](Self::read_records), with the content of the block.
+    /// Like [`read_records`](Self::read_records), but for a block whose content is already read.
     pub(super) fn decode_records(
         &self,
         block: Block,
@@ -208,7 +211,7 @@ impl DataFile {
         Ok(end)
     }
 
-    /// Reads the whole file, and returns the ids of the items that are not damaged.
+    /// Reads the whole file, and returns the ids of the intact items.
     pub(super) fn readable_ids(self: &Arc<Self>) -> Vec<ItemId> {
         let mut ids = Vec::new();
         for &(block, _) in &self.record_blocks {
@@ -256,7 +259,8 @@ pub(super) fn write<'a>(
     items: &'a [Item],
     block_bytes: usize,
 ) -> io::Result<(u64, Vec<(&'a Item, u64)>)> {
-    /// A damaged block of records costs its whole group, so a file has at least this many.
+    /// The minimum number of groups in a file, because a corrupt block of records loses its whole
+    /// group.
     const GROUPS_MIN: u64 = 64;
     let group_bytes_max = (items.iter().map(item_bytes).sum::<u64>() / GROUPS_MIN).max(1024);
 
@@ -304,7 +308,7 @@ pub(super) fn write<'a>(
 
 /// About how many bytes an item takes in a file.
 pub(super) fn item_bytes(item: &Item) -> u64 {
-    /// The numbers and the lengths.
+    /// The approximate size of a record's metadata and length prefixes.
     const OVERHEAD_BYTES: usize = 16;
     (item.key().len() + item.owner().len() + item.value_len() + OVERHEAD_BYTES) as u64
 }
@@ -314,7 +318,8 @@ mod tests {
     use super::*;
     use crate::blocks::tests::file_with_table;
 
-    /// The store adds these lengths up, without reading the values.
+    /// The store adds up the lengths of values without reading the values, so a forged length could
+    /// overflow.
     #[test]
     fn a_forged_length_of_a_value_is_damage() {
         let item = Item::new(b"a", b"", b"", Metadata::from_all([2, 2, 1, 0], 0));

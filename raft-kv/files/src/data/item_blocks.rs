@@ -1,4 +1,5 @@
-//! Items as the blocks of an [object](crate::objects::StoreObject::Items).
+//! Encodes and decodes items for transfer between members, as the blocks of an
+//! [object](crate::fetch_objects::StoreObject::Items).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -19,21 +20,21 @@ impl Catalog {
     }
 }
 
-/// Reads the items of one request.
+/// Reads the items that one fetch request of a peer asks for.
 pub(crate) struct ItemReader<'a> {
     files: Vec<Arc<DataFile>>,
-    /// In ascending order.
+    /// The ids of the requested items, in ascending order.
     wanted: Vec<ItemId>,
-    /// Wanted items from the blocks of records that were read.
+    /// Requested items that were read ahead, because they share a block with an earlier item.
     ahead: BTreeMap<ItemId, Item>,
-    /// The store, until it is searched.
+    /// The fallback for items that no file has. None once it has been searched.
     store: Option<&'a Store>,
     /// The wanted items that the store has.
     in_store: Vec<Item>,
 }
 
 impl<'a> ItemReader<'a> {
-    /// Items that no file has are taken from the `store`.
+    /// Creates a reader for the `wanted` items. Items that no file has are taken from `store`.
     pub(crate) fn new<'h>(
         catalog: &Catalog,
         held: impl Iterator<Item = &'h HeldFiles>,
@@ -55,7 +56,7 @@ impl<'a> ItemReader<'a> {
         }
     }
 
-    /// Appends the block of an item. Returns whether there is an intact copy.
+    /// Appends an item's encoded block to `out`. Returns whether this node has an intact copy.
     pub(crate) fn read(&mut self, id: ItemId, out: &mut Vec<u8>) -> bool {
         let mut take = |ahead: &mut BTreeMap<ItemId, Item>| {
             ahead.remove(&id).is_some_and(|item| encode(&item, out))
@@ -68,7 +69,8 @@ impl<'a> ItemReader<'a> {
             let Some(block) = file.block_with(id) else {
                 continue;
             };
-            // The block probably has the next items too. If it is damaged, another file may help.
+            // The block probably has the next items too. If it is corrupt, another file may have a
+            // copy.
             let _ = file.read_records(block, |record| {
                 if self.wanted.binary_search(&record.id()).is_ok() {
                     self.ahead.insert(record.id(), record.item(file));
@@ -88,7 +90,8 @@ impl<'a> ItemReader<'a> {
     }
 }
 
-/// The items of a store that have these ids. Both ascend. Visits all keys.
+/// Finds the items with these ids by scanning all keys of a store. `ids` and the result are in
+/// ascending order.
 pub(super) fn items_in(store: &Store, ids: &[ItemId]) -> Vec<Item> {
     let is_wanted = |item: &&Item| ids.binary_search(&item.id()).is_ok();
     let mut items: Vec<Item> = store
@@ -100,7 +103,8 @@ pub(super) fn items_in(store: &Store, ids: &[ItemId]) -> Vec<Item> {
     items
 }
 
-/// Returns false, and appends nothing, if the value cannot be read.
+/// Appends an item with its value to `out`. Returns false, and appends nothing, if the value cannot
+/// be read.
 fn encode(item: &Item, out: &mut Vec<u8>) -> bool {
     let Ok(value) = item.read_value() else {
         return false;
@@ -108,7 +112,8 @@ fn encode(item: &Item, out: &mut Vec<u8>) -> bool {
     postcard::to_io(&Record::of(item, Value::Here(&value)), out).is_ok()
 }
 
-/// The item in a block. None if the block has another content.
+/// Decodes the item in a fetched block. None if the content is invalid, or does not match the
+/// block's id.
 pub(crate) fn decode_item(block: &Block) -> Option<Item> {
     let (record, rest) = postcard::take_from_bytes::<Record<'_>>(&block.content).ok()?;
     let is_right = rest.is_empty() && record.id() == block_item(block.id);

@@ -11,15 +11,15 @@ use super::{DataFiles, count_before, take};
 
 /// The data files lack items of a checkpoint.
 #[derive(Debug, thiserror::Error)]
-#[error("the data files lack {count} of the snapshot's keys: {}", .damage.as_deref().unwrap_or("a file `data-…` is missing"))]
+#[error("the data files lack {count} of the snapshot's keys: {}", .corruption.as_deref().unwrap_or("a file `data-…` is missing"))]
 pub struct MissingItems {
     count: usize,
-    /// None if no file is damaged.
-    pub damage: Option<String>,
+    /// A description of the corruption. None if no file is corrupt.
+    pub corruption: Option<String>,
 }
 
 impl MissingItems {
-    /// The cause of an error, if it is this.
+    /// Returns the `MissingItems` inside an I/O error, if that is its cause.
     pub fn in_error(error: &io::Error) -> Option<&Self> {
         error.get_ref()?.downcast_ref()
     }
@@ -29,17 +29,17 @@ impl MissingItems {
 #[derive(Debug, thiserror::Error)]
 #[error("{why}")]
 pub struct LostValues {
-    /// Their items, in the order of their ids. There may be more.
+    /// The items with unreadable values, in the order of their ids. The list may be incomplete.
     pub items: Vec<Item>,
-    /// The first damage.
+    /// A description of the first corruption that was found.
     pub why: String,
 }
 
 impl<F: Files> DataFiles<F> {
-    /// Finds the values that cannot be read, after this error for one of them.
+    /// Finds the `items` whose values cannot be read, after `error` has occurred for one of them.
     pub(crate) fn lost_values(&self, items: &[Item], error: &io::Error) -> LostValues {
-        // Their copies stay in memory until a checkpoint has written them. Values that no node had
-        // have their own limit, or they could hide all later ones.
+        // Limit the list, because fetched copies stay in memory until a checkpoint has written
+        // them. Values that no node had have their own limit, or they could hide all later ones.
         let mut left_of_new = 2 * self.config.file_bytes;
         let mut left_of_known = left_of_new;
         let lost = items.iter().filter(|item| {
@@ -61,8 +61,9 @@ impl<F: Files> DataFiles<F> {
         LostValues { items, why }
     }
 
-    /// Reads these items. Of the large values, only the newest are loaded. Some may be damaged,
-    /// because a running node can fetch them, or do without them.
+    /// Loads the items with these ids from the data files. Of the large values, only the newest are
+    /// loaded. Some values may be corrupt, because a running node can fetch them, or do without
+    /// them.
     ///
     /// # Errors
     /// [`MissingItems`], or the work was cancelled.
@@ -83,14 +84,16 @@ impl<F: Files> DataFiles<F> {
 
             let items = all_of(found, self.catalog.damage())?;
             self.load_newest_values(&items, is_cancelled);
-            // Otherwise, values were taken without a check from a file that is damaged.
+            // If another file has turned out to be corrupt, values were taken from it without a
+            // check, so start again.
             if count_damaged() == damaged {
                 return Ok(items);
             }
         }
     }
 
-    /// Fills the memory for values. `items` are in the order of their ids.
+    /// Loads the newest large values until their memory budget is full. `items` are in the order of
+    /// their ids.
     fn load_newest_values(&self, items: &[Item], is_cancelled: &dyn Fn() -> bool) {
         let mut left = self.config.value_memory;
         let large = items
@@ -103,13 +106,13 @@ impl<F: Files> DataFiles<F> {
 
         // The oldest first, which is their order in the files.
         for item in newest.into_iter().rev().take_while(|_| !is_cancelled()) {
-            // This marks the file if it fails.
+            // A failed load marks the file as corrupt.
             let _ = item.load_value();
         }
     }
 }
 
-/// Fills the empty slots of `found`, which has one for each id.
+/// Reads items from `files` into the empty `slots`, of which there is one for each id.
 fn find(
     files: &[Arc<DataFile>],
     ids: &[ItemId],
@@ -118,7 +121,7 @@ fn find(
     is_cancelled: &dyn Fn() -> bool,
 ) -> io::Result<()> {
     for file in files {
-        // The records of a file ascend.
+        // The records of a file are sorted by id, so the search continues from the last match.
         let mut at = 0;
         for &(block, _) in &file.record_blocks {
             if is_cancelled() {
@@ -143,9 +146,9 @@ fn find(
     Ok(())
 }
 
-fn all_of(found: Vec<Option<Item>>, damage: Option<String>) -> io::Result<Vec<Item>> {
+fn all_of(found: Vec<Option<Item>>, corruption: Option<String>) -> io::Result<Vec<Item>> {
     match found.iter().filter(|item| item.is_none()).count() {
         0 => Ok(found.into_iter().flatten().collect()),
-        count => Err(io::Error::other(MissingItems { count, damage })),
+        count => Err(io::Error::other(MissingItems { count, corruption })),
     }
 }

@@ -39,27 +39,27 @@ pub use load::{LostValues, MissingItems};
 pub use salvage::SalvagedFile;
 pub(crate) use staging::ItemReceiver;
 
-/// The default memory for large values.
+/// The default memory budget for large values, in bytes.
 pub const VALUE_MEMORY_BYTES: u64 = 256 << 20;
-/// Ends the name of a file that is being written.
-const UNFINISHED: &str = ".part";
-/// Ends the name of a file with items of a checkpoint that has not arrived completely.
-const STAGED: &str = ".received";
-/// Ends the name of an empty file which says that a data file is damaged, and that the node has
-/// given up the search for its values.
-const DAMAGED: &str = ".damaged";
+/// The suffix of a data file that is being written.
+const UNFINISHED_SUFFIX: &str = ".part";
+/// The suffix of a staged file, which has items of a checkpoint that has not arrived completely.
+const STAGED_SUFFIX: &str = ".received";
+/// The suffix of an empty marker file. The marker says that a data file is corrupt, and that the
+/// node has given up the search for its values.
+const CORRUPT_MARKER_SUFFIX: &str = ".damaged";
 
 /// The limits of the data files, in bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct DataConfig {
-    /// About the largest size of a file.
+    /// The approximate maximum size of a data file.
     pub file_bytes: u64,
-    /// The size of the large values that stay in memory. Older ones are evicted.
+    /// The memory budget for large values. Beyond it, the oldest are evicted.
     pub value_memory: u64,
 }
 
 impl DataConfig {
-    /// The settings for this memory for values.
+    /// Returns the default file size with this memory budget for values.
     #[must_use]
     pub const fn new(value_memory: u64) -> Self {
         Self {
@@ -69,14 +69,14 @@ impl DataConfig {
     }
 }
 
-/// The list that a file belongs to.
+/// Whether a data file is in use, or staged for an incomplete transfer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Destination {
     InUse,
     Staged,
 }
 
-/// The list of a node's data files, which its threads share. No method waits for the disk.
+/// The list of a node's data files, which its threads share. No method blocks on disk I/O.
 #[derive(Clone, Default)]
 pub struct Catalog(Arc<Mutex<Lists>>);
 
@@ -84,13 +84,13 @@ pub struct Catalog(Arc<Mutex<Lists>>);
 struct Lists {
     /// Durable files, the newest last.
     in_use: Vec<Arc<DataFile>>,
-    /// Files that only checkpoints before this entry need.
+    /// Files that only older checkpoints need, and that are not removed yet.
     retired: Vec<RetiredFile>,
-    /// See [`staging`].
+    /// Files with the items of an incomplete transfer. See [`staging`].
     staged: Vec<Arc<DataFile>>,
-    /// The files that were marked as damaged before the start.
+    /// The files that were marked as corrupt before this start.
     marked: Vec<PathBuf>,
-    /// The highest number in a name.
+    /// The highest sequence number in the name of a data file.
     last_number: u64,
     /// Whether a checkpoint or a start has decided to keep a value out of memory.
     has_evicted: bool,
@@ -98,13 +98,14 @@ struct Lists {
     newest_snapshot: Option<(Index, SnapshotForm)>,
 }
 
-/// A file that only a start after a crash needs.
+/// A data file that the newest checkpoint no longer needs. A start after a crash may still need it.
 #[derive(Clone)]
 struct RetiredFile {
-    /// The checkpoint that has retired it.
+    /// The index of the checkpoint that has retired the file.
     at: Index,
     file: Arc<DataFile>,
-    /// Whether it was damaged by then. Later, a check may take its removal for damage.
+    /// Whether the file was corrupt when it was retired. Later, a scrub may mistake its removal for
+    /// corruption.
     was_damaged: bool,
 }
 
@@ -124,7 +125,7 @@ impl fmt::Debug for Catalog {
 }
 
 impl Catalog {
-    /// Never poisoned, because no code panics while it holds the lock.
+    /// Locks the lists. The lock is never poisoned, because no code panics while it holds it.
     fn lists(&self) -> MutexGuard<'_, Lists> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -133,23 +134,24 @@ impl Catalog {
         self.lists().in_use.clone()
     }
 
-    /// All files, in the order in which to look for an item: the newest first, damaged ones last.
+    /// The files in use and the retired ones, in the order in which to look for an item: the newest
+    /// first, corrupt ones last.
     fn for_reading(&self) -> Vec<Arc<DataFile>> {
         let lists = self.lists();
-        let retired = lists.retired.iter().map(|it| &it.file);
+        let retired = lists.retired.iter().map(|retired| &retired.file);
         let all = lists.in_use.iter().rev().chain(retired).cloned();
         let (mut sound, damaged): (Vec<_>, _) = all.partition(|file| !file.is_damaged());
         sound.extend(damaged);
         sound
     }
 
-    /// The number and the size of all files.
+    /// The number of all data files, and their total size in bytes.
     pub fn size(&self) -> (usize, u64) {
         let all = [self.for_reading(), self.staged()].concat();
         (all.len(), all.iter().map(|file| file.blocks.bytes).sum())
     }
 
-    /// Describes the damage of a file in use, if there is any.
+    /// Describes the corruption of the first corrupt file in use, if there is one.
     pub fn damage(&self) -> Option<String> {
         self.lists().in_use.iter().find_map(|file| {
             let why = file.blocks.damage.get()?;
@@ -157,24 +159,26 @@ impl Catalog {
         })
     }
 
-    /// Whether some values may be only on disk. A damaged value is, however small the state is.
+    /// Whether some values may be only on disk. A corrupt value counts as evicted, however small
+    /// the state is.
     pub(crate) fn may_have_evicted(&self) -> bool {
         let lists = self.lists();
         lists.has_evicted || lists.in_use.iter().any(|file| file.is_damaged())
     }
 
-    /// The oldest checkpoint that has retired files which are still there.
+    /// The index of the oldest checkpoint whose retired files are not removed yet.
     pub fn oldest_retirement(&self) -> Option<Index> {
-        self.lists().retired.iter().map(|it| it.at).min()
+        self.lists().retired.iter().map(|retired| retired.at).min()
     }
 }
 
-/// The data files in a directory. Clones refer to the same ones.
+/// The data files in a directory. Clones share the same catalog.
 #[derive(Clone, Debug)]
 pub struct DataFiles<F> {
     pub(crate) files: F,
     pub(crate) dir: PathBuf,
-    /// Begins all names. Files of another directory may have other items with the same ids.
+    /// The prefix of all file names, with the directory's incarnation. Files of another directory
+    /// may have different items with the same ids.
     prefix: String,
     pub config: DataConfig,
     pub catalog: Catalog,
@@ -184,7 +188,7 @@ impl<F: Files> DataFiles<F> {
     /// Opens the files of a directory, and changes nothing.
     ///
     /// # Errors
-    /// A file cannot be opened. Damage is no error.
+    /// A file cannot be opened. Corruption is not an error.
     pub fn open(files: F, dir: &Path, incarnation: Incarnation) -> io::Result<Self> {
         let data = Self {
             files,
@@ -197,7 +201,7 @@ impl<F: Files> DataFiles<F> {
         let mut names = data.files.list(dir)?;
         names.sort();
         for found in &names {
-            let (name, destination) = match found.strip_suffix(STAGED) {
+            let (name, destination) = match found.strip_suffix(STAGED_SUFFIX) {
                 Some(name) => (name, Destination::Staged),
                 None => (found.as_str(), Destination::InUse),
             };
@@ -207,7 +211,10 @@ impl<F: Files> DataFiles<F> {
             let handle = data.files.open_read(&dir.join(found))?;
             let file = data.file(name, destination, handle.len()?, handle);
             let mut lists = data.catalog.lists();
-            if names.binary_search(&format!("{name}{DAMAGED}")).is_ok() {
+            if names
+                .binary_search(&format!("{name}{CORRUPT_MARKER_SUFFIX}"))
+                .is_ok()
+            {
                 lists.marked.push(file.blocks.path.clone());
                 let _ = file
                     .blocks
@@ -220,17 +227,18 @@ impl<F: Files> DataFiles<F> {
         Ok(data)
     }
 
-    /// Removes what a crash has left, and makes the names of all files durable.
+    /// Removes the unfinished files and stale markers that a crash has left, and syncs the
+    /// directory.
     ///
     /// # Errors
-    /// Those of the file system.
+    /// A file system operation fails.
     pub fn recover(&self) -> io::Result<()> {
         let mut names = self.files.list(&self.dir)?;
         names.retain(|name| name.starts_with(&self.prefix));
         for name in &names {
-            let marked = name.strip_suffix(DAMAGED);
+            let marked = name.strip_suffix(CORRUPT_MARKER_SUFFIX);
             let marks_nothing = marked.is_some_and(|file| names.iter().all(|name| name != file));
-            if name.ends_with(UNFINISHED) || marks_nothing {
+            if name.ends_with(UNFINISHED_SUFFIX) || marks_nothing {
                 self.files.remove(&self.dir.join(name))?;
             }
         }
@@ -238,16 +246,17 @@ impl<F: Files> DataFiles<F> {
         if names.is_empty() {
             Ok(())
         } else {
-            // The next checkpoint relies on them.
+            // The next checkpoint relies on these files, so their names must be durable.
             self.files.sync_dir(&self.dir)
         }
     }
 
-    /// The place of the file that has this name when it is in use.
+    /// The path of a file in use or of a staged file. `name` is the name that it has when it is in
+    /// use.
     fn path(&self, name: &str, destination: Destination) -> PathBuf {
         match destination {
             Destination::InUse => self.dir.join(name),
-            Destination::Staged => self.dir.join(format!("{name}{STAGED}")),
+            Destination::Staged => self.dir.join(format!("{name}{STAGED_SUFFIX}")),
         }
     }
 
@@ -258,7 +267,7 @@ impl<F: Files> DataFiles<F> {
         bytes: u64,
         handle: F::Handle,
     ) -> Arc<DataFile> {
-        // It stays open, because values may still be read when the file is removed.
+        // The file stays open, because its values may still be read after it is removed.
         let handle: Arc<dyn FileHandle> = Arc::new(handle);
         let open = Arc::new(move |_: &Path| Ok(handle.clone()));
         Arc::new(DataFile::open(BlockFile::new(
@@ -297,7 +306,7 @@ impl<F: Files> DataFiles<F> {
             self.write_file(&name, destination, first, is_cancelled)
                 .inspect_err(|_| {
                     // After a failed sync, the file is never used.
-                    self.remove(&self.dir.join(format!("{name}{UNFINISHED}")));
+                    self.remove(&self.dir.join(format!("{name}{UNFINISHED_SUFFIX}")));
                     self.remove(&self.path(&name, destination));
                 })?;
             items = rest;
@@ -312,7 +321,7 @@ impl<F: Files> DataFiles<F> {
         items: &[Item],
         is_cancelled: &dyn Fn() -> bool,
     ) -> io::Result<()> {
-        let unfinished = self.dir.join(format!("{name}{UNFINISHED}"));
+        let unfinished = self.dir.join(format!("{name}{UNFINISHED_SUFFIX}"));
         let handle = self.files.create(&unfinished)?;
         // With files of 64 MiB, blocks of records have 16 KiB.
         let block_bytes = (self.config.file_bytes / 4096).max(100) as usize;
@@ -322,7 +331,8 @@ impl<F: Files> DataFiles<F> {
         handle.sync_all()?;
         self.files
             .rename(&unfinished, &self.path(name, destination))?;
-        // Before the checkpoint gets its name, because a start may use every one that has a name.
+        // Sync the directory before the checkpoint gets its name, because a start may use any
+        // checkpoint that has one.
         self.files.sync_dir(&self.dir)?;
 
         let file = self.file(name, destination, bytes, handle);
@@ -343,10 +353,11 @@ impl<F: Files> DataFiles<F> {
         Ok(())
     }
 
-    /// Removes the files that were retired by a checkpoint up to this one, which the log refers to.
+    /// Removes the files that checkpoints up to `recorded` have retired. The log must refer to the
+    /// checkpoint at `recorded`.
     pub fn remove_retired(&self, recorded: Index) {
         let mut garbage = self.catalog.lists().retired.clone();
-        garbage.retain(|it| it.at <= recorded);
+        garbage.retain(|retired| retired.at <= recorded);
         for RetiredFile { file, .. } in &garbage {
             self.remove(&file.blocks.path);
             if file.is_damaged() {
@@ -354,17 +365,20 @@ impl<F: Files> DataFiles<F> {
             }
         }
 
-        // Only now, because a defragmentation ends with this. The files are closed afterwards,
-        // without the lock.
-        self.catalog.lists().retired.retain(|it| it.at > recorded);
+        // Update the list last, because a defragmentation ends when the files leave it. They are
+        // closed afterwards, without the lock.
+        self.catalog
+            .lists()
+            .retired
+            .retain(|retired| retired.at > recorded);
     }
 
     fn remove(&self, path: &Path) {
         blocks::remove(&self.files, path);
     }
 
-    /// Records which files are damaged. The next start then checks their values, and does not use a
-    /// checkpoint that lacks one.
+    /// Creates a marker file for each corrupt data file. The next start then checks their values,
+    /// and does not use a checkpoint that lacks one.
     pub(crate) fn mark_damaged(&self) -> io::Result<()> {
         let files = self.catalog.for_reading();
         for file in files.iter().filter(|file| file.is_damaged()) {
@@ -373,18 +387,18 @@ impl<F: Files> DataFiles<F> {
         Ok(())
     }
 
-    /// Checks that the files in use still have their names. If not, they count as damaged, and the
-    /// next checkpoint copies their items from the open files.
+    /// Checks that the files in use still exist under their names. If not, they count as corrupt,
+    /// and the next checkpoint copies their items from the open handles.
     pub(crate) fn check_names(&self) {
         for file in self.catalog.in_use() {
             file.blocks.check_name(&self.files);
         }
     }
 
-    /// Reads all files in use. The [catalog](Catalog::damage) then knows which are damaged. `pace`
-    /// gets the number of bytes after each read, and returns whether to go on.
+    /// Reads and checks all files in use. The [catalog](Catalog::corruption) then knows which are
+    /// corrupt. `pace` gets the number of bytes after each read, and returns whether to go on.
     pub fn verify(&self, mut pace: impl FnMut(u64) -> bool) {
-        // Only one is held at a time, so that the space of removed files becomes free.
+        // Hold only one file at a time, so that the space of removed files becomes free.
         let files: Vec<_> = self.catalog.in_use().iter().map(Arc::downgrade).collect();
         for file in files.iter().filter_map(Weak::upgrade) {
             if let Ok(false) = file.verify(&mut pace) {
@@ -394,18 +408,19 @@ impl<F: Files> DataFiles<F> {
     }
 }
 
-/// Takes bytes from a budget, if it has enough.
+/// Subtracts `bytes` from a budget if enough is left, and returns whether it has done so.
 pub(crate) fn take(left: &mut u64, bytes: u64) -> bool {
     left.checked_sub(bytes).map(|rest| *left = rest).is_some()
 }
 
 fn marker_of(file: &DataFile) -> PathBuf {
     let mut path = file.blocks.path.clone().into_os_string();
-    path.push(DAMAGED);
+    path.push(CORRUPT_MARKER_SUFFIX);
     path.into()
 }
 
-/// Calls `found` for each element of a list that has one of these ids. Both must ascend.
+/// Calls `on_match` for each element of `list` whose id is in `ids`. Both must be in ascending
+/// order.
 fn find_all<T>(
     ids: &[ItemId],
     list: &mut [T],
@@ -414,18 +429,17 @@ fn find_all<T>(
 ) {
     let mut rest = list;
     for &id in ids {
-        let before = count_before(rest, |it| id_of(it) < id);
+        let before = count_before(rest, |element| id_of(element) < id);
         rest = rest.split_at_mut(before).1;
         match rest.first_mut() {
-            Some(it) if id_of(it) == id => found(it),
+            Some(element) if id_of(element) == id => found(element),
             Some(_) => {}
             None => return,
         }
     }
 }
 
-/// Like `partition_point`, but faster if the result is small. It first looks at twice as many
-/// elements each time.
+/// Like `partition_point`, but with an exponential search, which is faster if the result is small.
 fn count_before<T>(list: &[T], is_before: impl Fn(&T) -> bool) -> usize {
     let mut near = 1;
     while list.get(near).is_some_and(&is_before) {

@@ -1,4 +1,4 @@
-//! Reads the items in the data files of a directory, however damaged it is.
+//! Reads the intact items from the data files of a corrupt directory, for disaster recovery.
 
 use std::io;
 use std::path::Path;
@@ -9,11 +9,11 @@ use raft_kv_store::{Item, ItemId};
 use raft_log::salvage::FlippedBit;
 use raft_log::{FileHandle, Files};
 
-use super::STAGED;
+use super::STAGED_SUFFIX;
 use super::file::{DataFile, Record};
 use crate::blocks::BlockFile;
 
-/// An open data file, which is never changed.
+/// A possibly corrupt data file, opened read-only to recover its items.
 pub struct SalvagedFile(Arc<DataFile>);
 
 impl SalvagedFile {
@@ -35,7 +35,7 @@ impl SalvagedFile {
     }
 
     /// Reads the wanted items from the intact blocks of records. Their large values are evicted,
-    /// and may be damaged.
+    /// and may be corrupt.
     pub fn items(&self, is_wanted: &dyn Fn(ItemId) -> bool) -> Vec<Item> {
         let mut items = Vec::new();
         if self.0.ids.iter().any(|&id| is_wanted(id)) {
@@ -49,7 +49,8 @@ impl SalvagedFile {
         items
     }
 
-    /// Like [`items`](Self::items), for each block of records in which one bit is flipped.
+    /// Like [`items`](Self::items), but reads the blocks of records that have one flipped bit, and
+    /// corrects that bit.
     pub fn corrected_items(
         &self,
         is_wanted: &dyn Fn(ItemId) -> bool,
@@ -80,5 +81,5 @@ impl SalvagedFile {
 
 /// The name with which the checksums of a file are computed.
 fn final_name(name: &str) -> &str {
-    name.strip_suffix(STAGED).unwrap_or(name)
+    name.strip_suffix(STAGED_SUFFIX).unwrap_or(name)
 }

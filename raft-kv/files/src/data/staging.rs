@@ -1,8 +1,8 @@
 //! Stores the items of a checkpoint that this node fetches.
 //!
-//! They go to *staged* files, whose names end with `.received`. No checkpoint relies on such a
+//! The items go to *staged* files, whose names end with `.received`. No checkpoint relies on such a
 //! file, and only the thread that receives snapshots changes the list of them. When all items have
-//! arrived, the files lose that ending, and are data files like all others.
+//! arrived, the files lose that suffix, and become ordinary data files.
 //!
 //! After an interruption, the staged files stay, so that the next transfer needs only the rest. If
 //! that is for a newer checkpoint, it first removes the items that were overwritten meanwhile. So
@@ -18,9 +18,9 @@ use raft_node_replica::fetch::Block;
 
 use super::file::{DataFile, item_bytes};
 use super::item_blocks::{decode_item, items_in};
-use super::{Catalog, DataFiles, Destination, STAGED, find_all};
+use super::{Catalog, DataFiles, Destination, STAGED_SUFFIX, find_all};
 
-/// A staged file is rewritten if more than this part of it is garbage.
+/// A staged file is rewritten if its garbage exceeds its size divided by this.
 const GARBAGE_MAX: u64 = 8;
 
 impl Catalog {
@@ -48,7 +48,7 @@ impl<F: Files> DataFiles<F> {
         (self.catalog.lists().staged).retain(|staged| !Arc::ptr_eq(staged, file));
     }
 
-    /// Makes the staged files data files, durably.
+    /// Renames the staged files to ordinary data files, and syncs the directory.
     fn promote_staged(&self) -> io::Result<()> {
         let mut promoted = Vec::new();
         let renamed = self.catalog.staged().into_iter().try_for_each(|file| {
@@ -65,7 +65,7 @@ impl<F: Files> DataFiles<F> {
             self.catalog.lists().in_use.append(&mut promoted);
         }
 
-        // They are in no list, so nothing else would free their space.
+        // After a failed sync, the renamed files are in no list, so nothing else would remove them.
         for file in promoted {
             self.remove(&file.blocks.path);
         }
@@ -74,14 +74,16 @@ impl<F: Files> DataFiles<F> {
 
     fn rename_staged(&self, file: Arc<DataFile>) -> io::Result<Arc<DataFile>> {
         let staged_path = &file.blocks.path;
-        let name = staged_path.file_name().and_then(|name| name.to_str());
-        let name = name.and_then(|name| name.strip_suffix(STAGED));
-        let name = name.expect("a staged file has such a name");
+        let name = staged_path
+            .file_name()
+            .and_then(|name| name.to_str())
+            .and_then(|name| name.strip_suffix(STAGED_SUFFIX))
+            .expect("the name of a staged file has the staged suffix");
 
         let handle = self.files.open_read(staged_path)?;
         let renamed = self.file(name, Destination::InUse, file.blocks.bytes, handle);
         if let Some(why) = renamed.blocks.damage.get() {
-            // The next transfer replaces it.
+            // The next transfer replaces the corrupt file.
             return Err(file.blocks.damaged(why));
         }
 
@@ -95,14 +97,14 @@ impl<F: Files> DataFiles<F> {
 pub(crate) struct ItemReceiver {
     /// The number of items that have not arrived.
     missing: usize,
-    /// The items for the next file, and their size.
+    /// The items for the next staged file. `unsaved_bytes` is their size.
     unsaved: Vec<Item>,
     unsaved_bytes: u64,
 }
 
 impl ItemReceiver {
-    /// Begins with the items that this node has: in data files, in staged files, or in its store.
-    /// Returns the ids of the others, in ascending order.
+    /// Starts a transfer with the items that this node already has: in data files, in staged files,
+    /// or in its store. Returns the ids of the missing items, in ascending order.
     pub(crate) fn begin<F: Files>(
         ids: &ItemIds,
         data: &DataFiles<F>,
@@ -131,9 +133,12 @@ impl ItemReceiver {
         remove_stored(&mut missing, &data.catalog.staged());
         remove_items(&mut missing, &receiver.unsaved);
 
-        // The node has applied them since its last checkpoint.
+        // Items that the node has applied since its last checkpoint are only in its store.
         let mut applied = items_in(store, &missing);
-        applied.retain(|item| item.value_location().is_none_or(|it| it.is_in_memory));
+        applied.retain(|item| {
+            item.value_location()
+                .is_none_or(|location| location.is_in_memory)
+        });
         remove_items(&mut missing, &applied);
         for item in applied {
             receiver.keep(item, data, is_cancelled)?;
@@ -143,7 +148,7 @@ impl ItemReceiver {
         Ok((receiver, missing))
     }
 
-    /// Replaces a staged file by its needed items if it has much garbage, or is small or damaged.
+    /// Replaces a staged file by its needed items if it has much garbage, or is small or corrupt.
     fn collect_garbage<F: Files>(
         &mut self,
         file: Arc<DataFile>,
@@ -153,11 +158,11 @@ impl ItemReceiver {
     ) -> io::Result<()> {
         let is_small = file.blocks.bytes < data.config.file_bytes / 4;
 
-        // Reading the records also finds damage, which no regular check looks for in this file.
+        // Reading the records also finds corruption. The regular scrub skips staged files.
         let mut needed = Vec::new();
         let mut garbage_bytes = 0;
         for &(block, _) in &file.record_blocks {
-            // The items of a damaged block are fetched again.
+            // The items of a corrupt block are fetched again.
             let _ = file.read_records(block, |record| {
                 let item = record.item(&file);
                 if is_needed(&record.id()) {
@@ -184,7 +189,8 @@ impl ItemReceiver {
         Ok(())
     }
 
-    /// Adds missing items, up to the first block with another content. Returns their number.
+    /// Stores fetched items, up to the first block with invalid content. Returns how many it has
+    /// stored.
     pub(crate) fn add<F: Files>(
         &mut self,
         blocks: &[Block],

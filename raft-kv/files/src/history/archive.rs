@@ -13,15 +13,16 @@ use super::file::{HistoryFile, Span};
 /// expects none.
 #[derive(Clone, Debug, Default)]
 pub struct Archive {
-    /// In ascending order. Files of different nodes overlap, but none contains another.
+    /// The usable files, in ascending order. Files of different nodes overlap, but none contains
+    /// another.
     files: Arc<Vec<Arc<HistoryFile>>>,
-    /// Damaged files, until other ones have all their revisions. The newest comes first. Only
-    /// fetches read them.
+    /// Quarantined corrupt files, the newest first. They stay until other files have all their
+    /// revisions, and only fetches read them.
     damaged: Arc<Vec<Arc<HistoryFile>>>,
-    /// The revisions of all files, with gaps between the spans.
+    /// The ranges of revisions that the usable files cover. Adjacent ranges are merged.
     spans: Arc<Vec<Span>>,
     bytes: u64,
-    /// The oldest revision that the node wants to have in files. Its limit has discarded older
+    /// The oldest revision that the node wants to have in files. The size limit has discarded older
     /// ones.
     pub(super) wanted: Option<Revision>,
     /// No member had the changes before this revision.
@@ -31,9 +32,9 @@ pub struct Archive {
 /// Why a revision cannot be read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Unavailable {
-    /// It was compacted or discarded, or no member has it.
+    /// The revision was compacted or discarded, or no member has it.
     Gone { oldest: Revision },
-    /// The node is fetching it.
+    /// The node is still fetching the revision from other members.
     NotYet,
 }
 
@@ -47,7 +48,7 @@ impl From<Unavailable> for RequestError {
 }
 
 impl Archive {
-    /// The size of all files.
+    /// The total size of the usable history files.
     pub fn bytes(&self) -> u64 {
         self.bytes
     }
@@ -56,7 +57,7 @@ impl Archive {
         &self.files
     }
 
-    /// Checks that the files still have their names. If not, they count as damaged.
+    /// Checks that the files still exist under their names. If not, they count as corrupt.
     pub fn check_names(&self, files: &impl Files) {
         self.files.iter().for_each(|file| file.check_name(files));
     }
@@ -84,7 +85,7 @@ impl Archive {
         self.check(memory, self.oldest(memory) - 1) == Err(Unavailable::NotYet)
     }
 
-    /// Checks that a revision is not too old.
+    /// Checks that a revision is still available in files or in memory.
     pub fn check(&self, memory: &History, revision: Revision) -> Result<(), Unavailable> {
         let oldest = self.oldest(memory);
         // Revisions that the node wants but lacks are being fetched, so the client should try
@@ -108,8 +109,8 @@ impl Archive {
         span.filter(|span| span.contains(revision))
     }
 
-    /// Revisions that belong in files, but are in none: first those before the oldest readable one,
-    /// then those of older damaged files.
+    /// The ranges of revisions that belong in files, but are in none: first the range before the
+    /// oldest readable revision, then the ranges of older corrupt files.
     pub(super) fn gaps(&self, memory: &History) -> Vec<Span> {
         let wanted = self.oldest_wanted(memory);
         let gap_up_to = |revision: Revision| {
@@ -122,27 +123,32 @@ impl Archive {
         };
 
         let newest = self.oldest(memory) - 1;
-        let older = self.damaged.iter().filter(|file| file.span.last < newest);
-        let older = older
+        let older = self
+            .damaged
+            .iter()
+            .filter(|file| file.span.last < newest)
             .filter_map(|file| gap_up_to(file.span.last).filter(|gap| gap.last >= file.span.first));
         gap_up_to(newest).into_iter().chain(older).collect()
     }
 
-    /// The files that may have changes of a revision, damaged ones too.
+    /// The files that may have changes of a revision: first the usable ones, then the corrupt ones.
     pub(super) fn copies_of(&self, revision: Revision) -> impl Iterator<Item = &Arc<HistoryFile>> {
         let before = self.files.partition_point(|file| file.span.last < revision);
-        let sound = self.files.iter().skip(before);
-        let sound = sound.take_while(move |file| file.span.contains(revision));
+        let sound = self
+            .files
+            .iter()
+            .skip(before)
+            .take_while(move |file| file.span.contains(revision));
         let damaged = self.damaged.iter();
         sound.chain(damaged.filter(move |file| file.span.contains(revision)))
     }
 
-    /// The damaged files that are not replaced yet.
+    /// The corrupt files that are not replaced yet.
     pub(super) fn damaged(&self) -> &[Arc<HistoryFile>] {
         &self.damaged
     }
 
-    /// Stops using the files in which damage was found. Their revisions become a gap, which the
+    /// Stops using the files in which corruption was found. Their revisions become a gap, which the
     /// node fetches. The files stay until then, because they may have the only copy of some
     /// changes.
     pub(super) fn set_damaged_aside(&mut self) {
@@ -159,8 +165,8 @@ impl Archive {
         damaged.sort_by_key(|file| Reverse(file.span.last));
     }
 
-    /// Takes the damaged files out of the list whose revisions are in other files, or are not
-    /// wanted any more.
+    /// Removes and returns the corrupt files whose revisions are in other files, or are no longer
+    /// wanted.
     pub(super) fn take_replaced(&mut self, memory: &History) -> Vec<Arc<HistoryFile>> {
         let is_replaced = |file: &Arc<HistoryFile>| {
             let first = file.span.first.max(self.oldest_wanted(memory));
@@ -182,8 +188,8 @@ impl Archive {
         file.filter(|file| file.span.contains(revision))
     }
 
-    /// The files that hold these revisions, each with its part of them. Ends at a gap, so
-    /// [`check`](Self::check) the first revision before.
+    /// The files that cover `span`, each with its part of the revisions. Stops at a gap, so call
+    /// [`check_available`](Self::check_available) for the first revision beforehand.
     pub(super) fn parts(&self, span: Span) -> impl Iterator<Item = (&HistoryFile, Span)> {
         let mut first = span.first;
         std::iter::from_fn(move || {
@@ -197,7 +203,7 @@ impl Archive {
 
     /// Adds files. Returns those that are superfluous, because others contain their revisions.
     pub(super) fn add(&mut self, new: Vec<HistoryFile>) -> Vec<Arc<HistoryFile>> {
-        // A damaged file makes no other one superfluous.
+        // A corrupt file makes no other file superfluous.
         self.set_damaged_aside();
         let new = new.into_iter().map(Arc::new);
         let (damaged, sound): (Vec<_>, Vec<_>) = new.partition(|file| file.damage.get().is_some());

@@ -1,4 +1,5 @@
-//! Changes as the blocks of an [object](crate::objects::StoreObject::History).
+//! Encodes and decodes changes for transfer between members, as the blocks of an
+//! [object](crate::fetch_objects::StoreObject::History).
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -15,12 +16,13 @@ use super::file::{Extent, HistoryFile, Position, Record, Span};
 pub struct FetchedChanges {
     /// The revisions of the whole file.
     pub(super) span: Span,
-    /// About the usual size of a file.
+    /// The approximate usual size of a history file.
     pub(super) file_bytes: u64,
-    /// In ascending order.
+    /// The fetched changes, one in each block, in ascending order.
     pub(super) blocks: Vec<Block>,
-    /// Whether they begin the file, and whether they end it.
+    /// Whether these changes are the first of the file.
     pub(super) is_first: bool,
+    /// Whether these changes are the last of the file.
     pub(super) is_last: bool,
 }
 
@@ -31,14 +33,14 @@ fn position(block: BlockId) -> Position {
     }
 }
 
-/// The change in a block. None if the block is empty, or has another content.
+/// Decodes the change in a fetched block. None if the block is empty, or its content is invalid.
 pub(super) fn record_of(block: &Block) -> Option<Record<'_>> {
     let (record, rest) = postcard::take_from_bytes::<Record<'_>>(&block.content).ok()?;
     let is_change = record.before.is_some() || record.after.is_some();
     (is_change && rest.is_empty() && record.position == position(block.id)).then_some(record)
 }
 
-/// What a block says about its revision. None if the block has a wrong content.
+/// The size of the revision, as a fetched block states it. None if the block's content is invalid.
 pub(super) fn extent_of(block: &Block) -> Option<Extent> {
     if block.id.minor == 0 && block.content.is_empty() {
         return Some(Extent::default());
@@ -46,18 +48,19 @@ pub(super) fn extent_of(block: &Block) -> Option<Extent> {
     Some(record_of(block)?.extent)
 }
 
-/// Reads the changes of one request, also from damaged files.
+/// Reads the changes that one fetch request of a peer asks for, even from corrupt files.
 pub struct ChangeReader<'a> {
     archive: &'a Archive,
     compacted: Revision,
     /// The block of records that was read last. It probably has the next change too.
     content: Vec<u8>,
-    /// The place of each record in it, in ascending order.
+    /// The position of each record in `content`, with its range of bytes, in ascending order.
     records: Vec<(Position, Range<usize>)>,
 }
 
 impl<'a> ChangeReader<'a> {
-    /// The changes of the revision `compacted` are read without their previous key-values.
+    /// Creates a reader. The changes of the revision `compacted` are read without their previous
+    /// key-values.
     pub fn new(archive: &'a Archive, compacted: Revision) -> Self {
         Self {
             archive,
@@ -67,7 +70,7 @@ impl<'a> ChangeReader<'a> {
         }
     }
 
-    /// Appends the block of a change. Returns whether there is an intact copy.
+    /// Appends a change's encoded block to `out`. Returns whether this node has an intact copy.
     pub fn read(&mut self, block: BlockId, out: &mut Vec<u8>) -> bool {
         let position = position(block);
         if self.copy_record(position, out) {

@@ -1,4 +1,4 @@
-//! Finds the damaged history files.
+//! Scrubs the history files, and reports the corrupt ones.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -9,18 +9,18 @@ use raft_log::{FileHandle, Files};
 use raft_node_disk::Progress;
 use raft_node_protocol::{Problem, ProblemKind};
 
-use super::file::{self, HistoryFile, PREFIX, Span, Table};
+use super::file::{self, FILE_NAME_PREFIX, HistoryFile, Span, Table};
 use super::{Archive, Keeper, Pending};
 use crate::blocks::{BlockFile, Open};
 
 impl Keeper {
-    /// Says what an operator can do about changes of damaged files that no member has supplied.
+    /// Describes corrupt revisions that no member has supplied, and what an operator can do.
     pub fn missing_changes(&self) -> Option<Problem> {
         let is_damaged = |revision| {
             self.archive
                 .damaged()
                 .iter()
-                .any(|it| it.span.contains(revision))
+                .any(|file| file.span.contains(revision))
         };
         let mut missing = self.fetch.missing().iter();
         let (revision, missing) = missing.rfind(|(revision, _)| is_damaged(**revision))?;
@@ -38,22 +38,26 @@ impl Keeper {
         })
     }
 
-    /// The path and the damage of each file that is known to be damaged.
+    /// The path and a description of each history file that is known to be corrupt.
     pub fn damaged_files(&self) -> Vec<(PathBuf, String)> {
-        // A compaction replaces the oldest file, which looks damaged meanwhile.
+        // A compaction replaces the oldest file, which looks corrupt meanwhile.
         let is_compacting = matches!(self.pending, Some(Pending::Compact));
-        let files = self.archive.files().iter().skip(is_compacting.into());
-        let files = files.chain(self.archive.damaged());
-        files.filter_map(|file| file.known_damage()).collect()
+        self.archive
+            .files()
+            .iter()
+            .skip(is_compacting.into())
+            .chain(self.archive.damaged())
+            .filter_map(|file| file.known_damage())
+            .collect()
     }
 }
 
 impl Archive {
-    /// Reads all files. Each then knows whether it is damaged.
+    /// Reads and checks all history files, and marks the corrupt ones.
     pub fn check_files(&self, disk: &impl Files, progress: &mut dyn Progress) {
         for file in self.files() {
             file.check_name(disk);
-            // Other errors than damage say nothing about the file.
+            // Errors other than corruption say nothing about the file.
             let _ = read_all(file);
 
             progress.add_files(1);
@@ -63,8 +67,8 @@ impl Archive {
         }
     }
 
-    /// Reads all history files in the directory of a stopped node. Returns the path and the damage
-    /// of each damaged one.
+    /// Reads and checks all history files in the directory of a stopped node. Returns the path and
+    /// a description of each corrupt file.
     pub(crate) fn check_directory<F: Files>(
         disk: &F,
         dir: &Path,
@@ -93,14 +97,15 @@ impl Archive {
 }
 
 fn read_all(file: &HistoryFile) -> io::Result<()> {
-    // The file keeps its table in memory, which would hide damage to it.
+    // Read the table again, because the cached copy would hide corruption on disk.
     file.read_table::<Table>()?;
     file.verify()
 }
 
-/// The revisions of a complete file. A damaged log may not tell the cluster, so the name has to.
+/// Parses the revisions from the name of a complete history file of any cluster, because a corrupt
+/// log may not tell the cluster id.
 fn span_in_any_cluster(name: &str) -> Option<Span> {
-    let (digits, _) = name.strip_prefix(PREFIX)?.split_once('-')?;
+    let (digits, _) = name.strip_prefix(FILE_NAME_PREFIX)?.split_once('-')?;
     let start = u32::from_str_radix(digits, 16).ok()?;
     let cluster = ClusterId((u128::from(start) << 96).to_be_bytes());
     file::span_of(cluster, name)

@@ -1,4 +1,4 @@
-//! Fetches the history that a node lacks: after it has installed a snapshot, or has found a damaged
+//! Fetches the history that a node lacks: after it has installed a snapshot, or has found a corrupt
 //! file.
 //!
 //! The files of different members differ, so the node fetches single changes, and writes files of
@@ -9,7 +9,7 @@
 //! 2. When these revisions fill a file, it fetches their other changes, and writes all in order.
 //!
 //! If no member supplies a change, the node treats its revision as compacted, and tries again
-//! later. Meanwhile, it repairs its older damaged files.
+//! later. Meanwhile, it repairs its older corrupt files.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -28,18 +28,18 @@ use crate::objects::StoreObject;
 
 /// How long a member may be silent before the node does without it.
 const SILENCE_TIMEOUT_TICKS: u64 = ticks_in(Duration::from_secs(12));
-/// The pause after the node's own disk has failed, in milliseconds.
+/// The backoff after an error of the node's own disk, in milliseconds.
 const RETRY_MS: u64 = 3000;
-/// The first and the longest pause after no member has supplied a change, in milliseconds.
+/// The first backoff after no member has supplied a change, in milliseconds. It doubles each time.
 const PAUSE_MS_MIN: u64 = 5000;
 const PAUSE_MS_MAX: u64 = 3_600_000;
-/// The longest pause while a silent member may have the change.
+/// The longest backoff while a member that does not respond may have the change.
 const SILENT_PAUSE_MS_MAX: u64 = 30_000;
 
-/// What a node wants to fetch.
+/// The revisions that a node wants to fetch, and the members to ask.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Wanted<'a> {
-    /// The revisions that it lacks, the most urgent first.
+    /// The revisions that the node lacks, the most urgent first.
     pub(super) gaps: &'a [Span],
     /// The revision that a client has compacted.
     pub(super) compacted: Revision,
@@ -59,17 +59,19 @@ pub(super) struct Missing {
     retry_at_ms: u64,
 }
 
+/// The state of fetching missing history from other members.
 #[derive(Debug, Default)]
 pub(super) struct Fetch {
     search: Option<Search>,
-    /// Whether a thread writes changes.
+    /// Whether a worker thread is writing fetched changes.
     is_writing: bool,
     /// After a failure of the disk: when to try again.
     retry_at_ms: u64,
-    /// Each is the last revision of a gap.
+    /// The revisions that no member has supplied. Each is the last revision of a gap.
     missing: BTreeMap<Revision, Missing>,
 }
 
+/// The download of one gap in the history, from its newest revision backwards.
 #[derive(Debug)]
 struct Search {
     /// The newest revision that is in no finished file.
@@ -78,10 +80,10 @@ struct Search {
     sources: Vec<MemberId>,
     /// The first change of each revision, the newest first.
     firsts: Download,
-    /// The revisions for the next file, in ascending order, and their size.
+    /// The first change and the size of each revision for the next file, in ascending order.
     revisions: VecDeque<(Block, Extent)>,
     bytes: u64,
-    /// Set when these fill a file.
+    /// The file that is being fetched. It is set when `revisions` fill a file.
     file: Option<NextFile>,
 }
 
@@ -91,7 +93,7 @@ struct NextFile {
     /// The changes after the first one of each revision, in ascending order.
     others: Download,
     is_begun: bool,
-    /// Whether its last changes are being written, or are written.
+    /// Whether the file's last changes were passed to the worker thread.
     is_ended: bool,
 }
 
@@ -103,7 +105,7 @@ impl Fetch {
         })
     }
 
-    /// The revisions for which all members were asked in vain.
+    /// The revisions that no member has supplied.
     pub(super) fn missing(&self) -> &BTreeMap<Revision, Missing> {
         &self.missing
     }
@@ -157,7 +159,7 @@ impl Fetch {
                     tasks.push(HistoryTask::Receive(changes));
                     return Ok(());
                 }
-                // The later revisions still make a file.
+                // The revisions after the missing one can still form a file.
                 Err(not_found) if not_found.block.major < last => {
                     let first = not_found.block.major + 1;
                     let later =
@@ -175,7 +177,11 @@ impl Fetch {
 
     /// Begins a search for the gap that has been due longest, unless one is in progress.
     fn begin_search(&mut self, wanted: Wanted<'_>, now_ms: u64) {
-        let due_at_ms = |gap: &Span| self.missing.get(&gap.last).map_or(0, |it| it.retry_at_ms);
+        let due_at_ms = |gap: &Span| {
+            self.missing
+                .get(&gap.last)
+                .map_or(0, |missing| missing.retry_at_ms)
+        };
         if self.search.is_none()
             && let Some(sources) = wanted.sources
             && let Some(gap) = wanted.gaps.iter().copied().min_by_key(due_at_ms)
@@ -212,7 +218,8 @@ impl Fetch {
         }
     }
 
-    /// A thread has written changes, or has failed and removed the file.
+    /// Handles the result of writing fetched changes. After a failure, the worker has removed the
+    /// file.
     pub(super) fn on_written(&mut self, is_ok: bool, now_ms: u64) {
         self.is_writing = false;
 
@@ -298,7 +305,8 @@ impl Search {
         }))
     }
 
-    /// Takes the first changes that have arrived. Returns whether the next file gets no more.
+    /// Collects the first change of each revision as it arrives. Returns whether the next file has
+    /// all its revisions.
     fn collect_revisions(&mut self, file_bytes: u64) -> Result<bool, NotFound> {
         loop {
             let Some(block) = self.firsts.arrived().next() else {

@@ -3,7 +3,7 @@
 //! # Format
 //!
 //! The name is `history-CLUSTER-FIRST-LAST`: the first four bytes of the cluster id in hex, and the
-//! revisions with 20 digits each. The content is a sequence of [blocks](crate::blocks):
+//! revisions with 20 digits each. The content is a sequence of [blocks](crate::block_file):
 //!
 //! | blocks | content |
 //! |---|---|
@@ -30,17 +30,17 @@ use serde::{Deserialize, Serialize};
 
 use crate::blocks::{Block, BlockFile, BlockWriter, ELEMENTS_MAX, as_bytes, is_damage};
 
-/// The names of all files of the history begin with this, also those of incomplete ones.
-pub(super) const PREFIX: &str = "history-";
+/// The prefix of the names of all history files, including incomplete ones.
+pub(super) const FILE_NAME_PREFIX: &str = "history-";
 
-/// About the bytes of a change without its key and its values.
+/// The approximate size of a change without its key and its values.
 const CHANGE_OVERHEAD_BYTES: usize = 64;
 
-/// Consecutive revisions.
+/// An inclusive range of revisions.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct Span {
     pub(super) first: Revision,
-    /// It is included.
+    /// The last revision in the range.
     pub(super) last: Revision,
 }
 
@@ -50,14 +50,15 @@ impl Span {
     }
 }
 
-/// The name of a file.
+/// The name of the history file with these revisions.
 pub(super) fn name(cluster: ClusterId, Span { first, last }: Span) -> String {
     let [a, b, c, d, ..] = cluster.0;
     let cluster = u32::from_be_bytes([a, b, c, d]);
-    format!("{PREFIX}{cluster:08x}-{first:020}-{last:020}")
+    format!("{FILE_NAME_PREFIX}{cluster:08x}-{first:020}-{last:020}")
 }
 
-/// The revisions of the file with this name, if it is a complete file of this cluster.
+/// Parses the revisions from a file name. None unless it names a complete history file of this
+/// cluster.
 pub(super) fn span_of(cluster: ClusterId, found: &str) -> Option<Span> {
     let mut numbers = found.rsplit('-').map(|number| number.parse::<i64>().ok());
     let mut next = || u64::try_from(numbers.next()??).ok();
@@ -67,7 +68,7 @@ pub(super) fn span_of(cluster: ClusterId, found: &str) -> Option<Span> {
     (first <= last && name(cluster, span) == found).then_some(span)
 }
 
-/// The address of a change. It is the same on all nodes.
+/// The position of a change in the history. It is the same on all nodes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Position {
     pub revision: Revision,
@@ -79,7 +80,7 @@ pub struct Position {
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
 pub(super) struct Extent {
     pub(super) changes: u32,
-    /// About the bytes of all its changes.
+    /// The approximate size of all changes in the revision.
     pub(super) bytes: u64,
 }
 
@@ -94,11 +95,11 @@ impl Extent {
     }
 }
 
-/// A change of a key.
+/// A change of a key, as it is encoded in a history file.
 #[derive(Serialize, Deserialize)]
 pub(super) struct Record<'a> {
     pub(super) position: Position,
-    /// Only in the first change of a revision. The others have zeros.
+    /// The size of the whole revision, in its first change only. Later changes have zeros.
     pub(super) extent: Extent,
     #[serde(serialize_with = "as_bytes")]
     pub(super) key: &'a [u8],
@@ -113,8 +114,8 @@ impl Record<'_> {
             .is_some_and(|before| before.numbers == Value::COMPACTED.numbers)
     }
 
-    /// The record after a compaction at its revision. It is equal whether or not the writer knew of
-    /// the compaction.
+    /// Drops the previous key-value, as a compaction at the record's revision does. The result is
+    /// the same whether or not the writer knew of the compaction.
     pub(super) fn without_previous(self) -> Self {
         Self {
             extent: Extent {
@@ -126,7 +127,7 @@ impl Record<'_> {
         }
     }
 
-    /// The change, after a compaction at its revision.
+    /// Converts the record into the change that remains after a compaction at its revision.
     pub(super) fn compacted(&self) -> KeyChange {
         KeyChange {
             before: self.before.map(|_| Item::compacted(self.key)),
@@ -140,7 +141,8 @@ impl Record<'_> {
 pub(super) struct Value<'a> {
     /// Create revision, mod revision, version and lease.
     numbers: [u64; 4],
-    /// With it, a lost item of a checkpoint can be taken from here.
+    /// Completes the item's id, so that a lost item of a checkpoint can be recovered from the
+    /// history.
     step: u32,
     #[serde(serialize_with = "as_bytes")]
     owner: &'a [u8],
@@ -182,7 +184,7 @@ impl<'a> Value<'a> {
     }
 }
 
-/// Says where the record of a change is.
+/// An entry of a file's key index, which says in which block the record of a change is.
 #[derive(Serialize, Deserialize)]
 pub(super) struct IndexEntry<'a> {
     #[serde(serialize_with = "as_bytes")]
@@ -194,7 +196,8 @@ pub(super) struct IndexEntry<'a> {
     pub(super) added: i8,
 }
 
-/// The blocks of a file. It takes less than a hundredth of the file's size.
+/// The table at the end of a history file, which lists its blocks. It takes less than a hundredth
+/// of the file's size.
 #[derive(Default, Serialize, Deserialize)]
 pub(super) struct Table {
     /// The blocks of records, each with its first change.
@@ -208,7 +211,8 @@ pub(super) struct IndexBlock {
     pub(super) block: Block,
     pub(super) first_key: Bytes,
     pub(super) last_key: Bytes,
-    /// The sum of `added` of its entries. With it, counting keys needs to read few blocks.
+    /// The sum of `key_count_delta` over the block's entries, so that counting keys reads few
+    /// blocks.
     pub(super) added: i64,
 }
 
@@ -267,13 +271,13 @@ pub(super) struct RecordWriter {
     table: Table,
     /// The first change in the unfinished block.
     first: Option<Position>,
-    /// The keys of all records. Copies next to each other are sorted much faster than the keys in
-    /// their items.
+    /// The keys of all records, concatenated. Adjacent copies are sorted much faster than the keys
+    /// in their items.
     keys: Vec<u8>,
     indexed: Vec<Indexed>,
 }
 
-/// An [`IndexEntry`] whose key is elsewhere.
+/// An [`IndexEntry`] that is not written yet. Its key is in the writer's `keys`.
 struct Indexed {
     key_length: usize,
     revision: Revision,
@@ -282,7 +286,7 @@ struct Indexed {
 }
 
 impl RecordWriter {
-    /// The blocks are sized for files of about `file_bytes`.
+    /// Creates a writer whose blocks are sized for files of about `file_bytes`.
     pub(super) fn new(file_bytes: u64) -> Self {
         Self {
             file_bytes,
@@ -327,11 +331,11 @@ impl RecordWriter {
         self.end_block(&mut out)?;
 
         let mut keys = &self.keys[..];
-        let entries = self.indexed.iter().map(|it| IndexEntry {
-            key: keys.split_off(..it.key_length).unwrap_or_default(),
-            revision: it.revision,
-            block: it.block,
-            added: it.added,
+        let entries = self.indexed.iter().map(|pending| IndexEntry {
+            key: keys.split_off(..pending.key_length).unwrap_or_default(),
+            revision: pending.revision,
+            block: pending.block,
+            added: pending.added,
         });
         let mut index: Vec<_> = entries.collect();
         // The sort is stable, so the changes of a key stay in their order.
@@ -356,14 +360,16 @@ fn index_block(out: &mut BlockWriter<'_>, entries: &[IndexEntry<'_>]) -> io::Res
     })
 }
 
-/// A complete file. Its methods wait for the disk.
+/// A complete history file. Its methods block on disk I/O.
 pub struct HistoryFile {
     pub(super) span: Span,
-    /// Whether it is known to have nothing that a compaction at its last revision discards.
+    /// Whether the file is known to contain nothing that a compaction at its last revision
+    /// discards.
     pub(super) is_compacted: bool,
     blocks: BlockFile,
     table: OnceLock<Table>,
-    /// If the table is damaged: the intact blocks of records, each with its first change.
+    /// The intact blocks of records that a scan has found if the table is corrupt, each with its
+    /// first change.
     found_records: OnceLock<Vec<(Block, Position)>>,
 }
 
@@ -398,8 +404,8 @@ impl HistoryFile {
         self.read_compressed(found.ok_or_else(|| self.damaged("a block is missing"))?.0)
     }
 
-    /// The blocks of records, each with its first change. If the table is damaged, only the intact
-    /// ones.
+    /// The blocks of records, each with its first change. If the table is corrupt, only the intact
+    /// blocks.
     pub(super) fn record_blocks(&self) -> &[(Block, Position)] {
         if let Some(found) = self.found_records.get() {
             return found;
@@ -435,8 +441,8 @@ impl HistoryFile {
         self.read_compressed(*block).ok()
     }
 
-    /// Whether one of its revisions is known to have no changes. Only the first revision of a store
-    /// has none.
+    /// Whether a revision in this file is known to have no changes. Only the first revision of a
+    /// store has none.
     pub(super) fn is_empty_at(&self, revision: Revision) -> bool {
         match self.record_blocks().first() {
             Some((block, first)) => block.length_block().offset == 0 && revision < first.revision,
@@ -444,7 +450,7 @@ impl HistoryFile {
         }
     }
 
-    /// Reads what a compaction at its last revision leaves of it.
+    /// Reads the changes that remain of the file after a compaction at its last revision.
     pub(super) fn read_compacted(&self) -> io::Result<Vec<KeyChange>> {
         let revision = self.span.last;
         let blocks = &self.table()?.records;
@@ -455,13 +461,15 @@ impl HistoryFile {
         for number in earlier.saturating_sub(1)..blocks.len() {
             let block = self.read_records(number)?;
             let records = self.decode::<Record<'_>>(&block)?;
-            let kept = records.iter().filter(|it| it.position.revision == revision);
+            let kept = records
+                .iter()
+                .filter(|record| record.position.revision == revision);
             changes.extend(kept.map(Record::compacted));
         }
         Ok(changes)
     }
 
-    /// The table. It stays in memory after the first call.
+    /// Returns the file's table of blocks, which is read once and then cached.
     pub(super) fn table(&self) -> io::Result<&Table> {
         if let Some(table) = self.table.get() {
             return Ok(table);
@@ -494,7 +502,7 @@ mod tests {
     use super::*;
     use crate::blocks::tests::file_with_table;
 
-    /// Queries add these numbers up.
+    /// Queries add up the key counts of index blocks, so a forged count could overflow.
     #[test]
     fn a_forged_count_of_keys_is_damage() {
         for (added, is_damaged) in [(-128, false), (i64::MIN, true), (i64::MAX, true)] {
@@ -507,7 +515,10 @@ mod tests {
             });
             let file = HistoryFile::new(Span { first: 1, last: 2 }, file_with_table(&table));
 
-            assert_eq!(file.table().is_err_and(|it| is_damage(&it)), is_damaged);
+            assert_eq!(
+                file.table().is_err_and(|error| is_damage(&error)),
+                is_damaged
+            );
         }
     }
 }

@@ -6,8 +6,8 @@
 //! command depends on them, and each node has its own limit. They hold only committed changes, so a
 //! file stays valid even if it is ahead of the log after a crash, unless the cluster has lost them.
 //!
-//! The [`Keeper`] decides what to write, remove and `fetch`. It does no I/O: the `worker` runs
-//! its tasks. Readers use the [`Archive`], the list of the files, for a `query` or a `watch`.
+//! The [`HistoryKeeper`] decides what to write, remove and `fetch`. It does no I/O: the `worker`
+//! runs its tasks. Readers use the [`Archive`], the list of the files, for a `query` or a `watch`.
 
 mod archive;
 mod change_blocks;
@@ -43,12 +43,13 @@ pub use watch::EVENT_BYTES;
 pub use watch::{WatchChunk, WatchRead};
 pub use worker::{HistoryResult, HistoryTask, HistoryWorker};
 
-/// The default limit on the size of all files.
+/// The default limit on the total size of the history files.
 pub const HISTORY_BYTES_MAX: u64 = 2 << 30;
-/// The pause after the disk has failed, and between two looks for damaged files, in milliseconds.
+/// The backoff after a disk error, and the interval between checks for corrupt files, in
+/// milliseconds.
 const RETRY_MS: u64 = 1000;
-/// How long a leader holds back requests until the files catch up, in milliseconds. With a slower
-/// disk, serving clients matters more than the history.
+/// How long a leader applies backpressure so that the history files can catch up, in milliseconds.
+/// With a slower disk, serving clients matters more than the history.
 const HOLD_MS_MAX: u64 = 1000;
 /// How long the limit stays lower after the disk was full, in milliseconds.
 const FULL_MS: u64 = 3_600_000;
@@ -56,17 +57,18 @@ const FULL_MS: u64 = 3_600_000;
 /// The limits of the history on disk, in bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct HistoryConfig {
-    /// The most bytes in all files. Beyond it, the oldest are discarded.
+    /// The limit on the total size of the files. Beyond it, the oldest are discarded.
     pub bytes_max: u64,
-    /// About the size of a file. A larger revision has a file of its own.
+    /// The approximate size of a file. A larger revision has a file of its own.
     pub file_bytes: u64,
-    /// The most memory for changes that wait for the disk. From an eighth of it on, a leader takes
-    /// no requests. Beyond it, they are dropped, and fetched from other members later.
+    /// The memory limit for changes that wait for the disk. From an eighth of it on, a leader takes
+    /// no requests. Beyond the limit, the changes are dropped, and fetched from other members
+    /// later.
     pub unsaved_bytes_max: u64,
 }
 
 impl HistoryConfig {
-    /// The settings for a limit on all files.
+    /// Returns the settings that suit this limit on the total size of the files.
     #[must_use]
     pub const fn new(bytes_max: u64) -> Self {
         Self {
@@ -81,7 +83,7 @@ impl HistoryConfig {
     }
 }
 
-/// What the keeper waits for.
+/// The task whose result the keeper is waiting for.
 #[derive(Clone, Copy, Debug)]
 enum Pending {
     Open,
@@ -89,7 +91,7 @@ enum Pending {
     Compact,
 }
 
-/// Decides which history files a node has.
+/// Decides which history files a node writes, compacts, fetches and removes. It does no I/O.
 #[derive(Debug)]
 pub struct Keeper {
     config: HistoryConfig,
@@ -99,14 +101,15 @@ pub struct Keeper {
     /// After a failure of the disk: when to try again.
     retry_at_ms: Option<u64>,
     check_at_ms: u64,
-    /// When a file may be compacted again, after that has failed.
+    /// When to retry a failed compaction of a file.
     compact_at_ms: u64,
     /// The number of tasks that remove files, and have not ended.
     removals: usize,
-    /// Whether the log has no space, or the last file had none.
+    /// Whether the disk is too full for the Raft log.
     log_is_full: bool,
+    /// Whether a write of another file has failed on a full disk since the last check.
     file_was_full: bool,
-    /// A lower limit because of a full disk, and when it ends.
+    /// A temporary size limit after the disk was full, in bytes, and when it ends, in milliseconds.
     lowered: Option<(u64, u64)>,
     /// The share of the limit that the last warning was about, in percent.
     warned_percent: u64,
@@ -123,7 +126,8 @@ pub struct Keeper {
 }
 
 impl Keeper {
-    /// Creates it. Let the store [keep](Store::keep_history) its changes for it.
+    /// Creates a keeper that knows no files yet. The store must [keep](Store::keep_history) its
+    /// changes until the keeper releases them.
     pub fn new(config: HistoryConfig) -> Self {
         let mut archive = Archive::default();
         archive.wanted = Some(0);
@@ -150,12 +154,13 @@ impl Keeper {
         }
     }
 
-    /// The files, for readers.
+    /// The history files, for reads and watches.
     pub fn archive(&self) -> &Archive {
         &self.archive
     }
 
-    /// The files, for members that fetch from them. None until the directory is listed.
+    /// The history files, to serve the fetch requests of other members. None until the directory is
+    /// listed.
     pub fn listed_files(&self) -> Option<&Archive> {
         self.is_open.then_some(&self.archive)
     }
@@ -165,7 +170,8 @@ impl Keeper {
         self.fetch.downloads()
     }
 
-    /// The limit in force on the size of all files.
+    /// The current limit on the total size of the files. It is lower than configured after a full
+    /// disk.
     pub fn bytes_max(&self) -> u64 {
         let lowered = self.lowered.map_or(u64::MAX, |(bytes, _)| bytes);
         self.config.bytes_max.min(lowered)
@@ -183,7 +189,7 @@ impl Keeper {
         left - left % (1 << 20)
     }
 
-    /// Whether a leader should take no requests, so that the files catch up.
+    /// Whether a leader should apply backpressure and take no requests, so that the files catch up.
     pub fn is_behind(&self) -> bool {
         let is_recent = |since_ms| self.now_ms < since_ms + HOLD_MS_MAX;
         self.retry_at_ms.is_none() && self.behind_since_ms.is_some_and(is_recent)
@@ -194,8 +200,8 @@ impl Keeper {
         self.behind_since_ms.is_some()
     }
 
-    /// Whether a snapshot may replace the log before this revision: the files have all older
-    /// changes, or waiting for them is in vain.
+    /// Whether a snapshot may replace the log before the revision `before`: the files have all
+    /// older changes, or the disk cannot take them now.
     pub fn has_saved(&self, memory: &History, before: Revision) -> bool {
         self.archive.first_unsaved(memory) >= before
             || self.retry_at_ms.is_some()
@@ -224,19 +230,20 @@ impl Keeper {
             && self.file_to_compact(memory).is_none()
     }
 
-    /// Whether the log has no space. Then the history gives way.
+    /// Records whether the disk is too full for the Raft log. While it is, the history shrinks.
     pub fn set_log_full(&mut self, is_full: bool) {
         self.log_is_full = is_full;
     }
 
-    /// Whether a file has found no space. Then the history gives way too: a follower may need the
-    /// space for a snapshot, although its log does not grow.
+    /// Records whether a write has failed on a full disk. The history then shrinks: a follower may
+    /// need the space for a snapshot, although its log does not grow.
     pub(crate) fn note_full(&mut self, was_full: bool) {
         self.file_was_full |= was_full;
     }
 
     /// Keeps the changes from this revision on in memory, even if they are compacted, up to
-    /// [`HistoryConfig::unsaved_bytes_max`]. Otherwise, a compaction could overtake the watchers within one round.
+    /// [`HistoryConfig::unsaved_bytes_max`]. Otherwise, a compaction could overtake the watchers
+    /// within one round.
     pub fn keep_for_watchers(&mut self, from: Revision) {
         self.watched_from = from;
     }
@@ -253,11 +260,11 @@ impl Keeper {
     ) -> Vec<HistoryTask> {
         self.now_ms = now_ms;
 
-        // Not in every round: `set_damaged_aside` visits all files, and `adapt_limit` halves the
-        // history with each call while the disk is full.
+        // The checks do not run in every round: `quarantine_corrupt_files` visits all files, and
+        // `adapt_limit_to_full_disk` halves the history with each call while the disk is full.
         let is_check_due = now_ms >= self.check_at_ms;
-        // A file that is being compacted may be replaced already. Then it looks damaged, and a
-        // removal would hit the new one.
+        // A file that is being compacted may be replaced already. Then it looks corrupt, and a
+        // removal would delete its replacement.
         if !matches!(self.pending, Some(Pending::Compact)) {
             if is_check_due {
                 self.check_at_ms = now_ms + RETRY_MS;
@@ -284,7 +291,8 @@ impl Keeper {
         std::mem::take(&mut self.tasks)
     }
 
-    /// What [`poll`](Self::poll) has left for the node to log, with the advice of its program.
+    /// Takes the warning that [`poll`](Self::poll) has produced. The node logs it, with advice from
+    /// the binary.
     pub(crate) fn take_warning(&mut self) -> Option<Box<Problem>> {
         self.warning.take()
     }
@@ -342,7 +350,8 @@ impl Keeper {
             && !self.fetch.is_writing()
             && self.now_ms >= self.compact_at_ms
             && let Some(file) = self.file_to_compact(memory)
-            // It is about to be set aside. During a compaction, it would count as repaired.
+            // A corrupt file is about to be quarantined. During a compaction, it would count as
+            // repaired.
             && file.damage.get().is_none()
         {
             let task = HistoryTask::Compact {
@@ -353,7 +362,7 @@ impl Keeper {
         }
     }
 
-    /// Replaces a file by what a compaction has left of it.
+    /// Replaces a file by its compacted version, or schedules a retry if the compaction has failed.
     fn on_compacted(&mut self, new: io::Result<HistoryFile>) {
         self.pending = None;
         match new {
@@ -381,8 +390,10 @@ impl Keeper {
         }
 
         let fits = |last: &Revision| memory.size(first, last + 1) <= file_bytes;
-        let last = (first..=memory.newest()).take_while(fits).last();
-        let last = last.unwrap_or(first);
+        let last = (first..=memory.newest())
+            .take_while(fits)
+            .last()
+            .unwrap_or(first);
 
         // The limit would discard the file at once.
         if memory.size(first, last + 1) > self.bytes_max() {
@@ -401,7 +412,7 @@ impl Keeper {
         self.start(Pending::Write { last }, task);
     }
 
-    /// Releases the changes from memory that are saved, or for which there is no more room.
+    /// Releases changes from memory that are saved in files, or that exceed the memory limit.
     fn release(&mut self, store: &mut Store) {
         let memory = store.history();
         let unsaved = self.archive.first_unsaved(memory);
@@ -428,7 +439,7 @@ impl Keeper {
             before = before.min(self.watched_from);
         }
 
-        // This bounds the memory. The node fetches the dropped changes from other members later.
+        // Drop unsaved changes to bound the memory. The node fetches them from other members later.
         if waiting_bytes > self.config.unsaved_bytes_max {
             before = memory.replicated();
             warn!(
@@ -437,7 +448,8 @@ impl Keeper {
             );
         }
 
-        // These can never be saved. The node fetches them from another member instead.
+        // Changes with unreadable values can never be saved. The node fetches them from another
+        // member instead.
         let unreadable_before = self.unreadable_before.min(memory.replicated());
         before = before.max(unreadable_before);
 
@@ -491,7 +503,7 @@ impl Keeper {
         }
     }
 
-    /// Gives up the history before a revision, because of the limit.
+    /// Discards the history before a revision, because of the size limit.
     fn discard_before(&mut self, revision: Revision) {
         self.archive.wanted = self.archive.wanted.max(Some(revision));
         let bytes_max = self.bytes_max();
@@ -503,9 +515,9 @@ impl Keeper {
         }
     }
 
-    /// Removes the damaged files that are no longer needed.
+    /// Removes the corrupt files whose revisions are replaced or no longer wanted.
     fn remove_replaced(&mut self, memory: &History) {
-        // A file that is being written may get the name of one of them.
+        // A file that is being written may get the name of a corrupt file.
         if self.archive.damaged().is_empty() || self.pending.is_some() || self.fetch.is_writing() {
             return;
         }
@@ -545,7 +557,7 @@ impl Keeper {
         self.remove(superfluous);
     }
 
-    /// Passes the result of a task.
+    /// Handles the result of a [`HistoryTask`].
     pub fn on_result(&mut self, result: HistoryResult) {
         match result {
             HistoryResult::Opened(files) => {
@@ -574,7 +586,8 @@ impl Keeper {
         if let (Some(Pending::Write { last }), Err(error)) = (self.pending.take(), &files)
             && is_damage(error)
         {
-            // Trying again would fail on the same damaged value, so `release` drops these changes.
+            // A retry would fail on the same corrupt value, so `release_memory` drops these
+            // changes.
             self.unreadable_before = last + 1;
         }
 

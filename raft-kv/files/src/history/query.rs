@@ -17,19 +17,20 @@ use raft_kv_store::{Item, SORTED_MAX, Store, answer};
 use super::Archive;
 use super::file::{HistoryFile, IndexBlock, IndexEntry, Record, Span};
 
-/// The most changed keys that a read has in memory at a time.
+/// The maximum number of changed keys that a read has in memory at a time.
 const CHANGED_MAX: usize = 4096;
-/// The number at first. A reply is full after few large values, and each key costs index entries.
+/// The number of changed keys in a read's first batch. A reply is full after few large values, and
+/// each key costs index entries.
 const CHANGED_FIRST: usize = 256;
 /// The most bytes of keys and values that a query may load from files to sort or filter them.
 const SORTED_BYTES_MAX: usize = 64 << 20;
 
-/// A file, and the revisions to use of it.
+/// A history file, and the range of its revisions that a query uses.
 type Part<'a> = (&'a HistoryFile, Span);
 
 impl Archive {
-    /// Answers a query like [`Store::query_with`], also at a revision that is only in files. Then
-    /// it waits for the disk.
+    /// Serves a query like [`Store::query_with`], but also at a revision that is only in files.
+    /// Such a query blocks on disk I/O.
     ///
     /// # Errors
     /// The revision is not available, a file cannot be read, or the query sorts too much.
@@ -41,7 +42,7 @@ impl Archive {
         fetch: Fetch<'_>,
     ) -> Result<QueryReply, RequestError> {
         let memory = store.history();
-        // Revision 0 means the current state. The store answers it, and all revisions in memory,
+        // Revision 0 means the current state. The store serves it, and all revisions in memory,
         // without the files.
         if query.revision == 0 || query.revision >= memory.oldest() {
             return if store.sorts_too_many(query) {
@@ -80,8 +81,8 @@ impl Archive {
             loaded_bytes: 0,
         };
 
-        // `answer` takes an iterator that cannot fail. An error ends the iterator, and then
-        // replaces the incomplete reply.
+        // The reply is built from an iterator that cannot fail. An error ends the iterator, and
+        // then replaces the incomplete reply.
         let mut failure = None;
         let items = std::iter::from_fn(|| {
             let next = items.next();
@@ -92,10 +93,10 @@ impl Archive {
     }
 }
 
-/// Runs a read that waits for evicted values.
+/// Runs a read, and loads the evicted values that it needs from the disk.
 ///
 /// # Errors
-/// That of the read. Or a value cannot be read, or the read sorts too many.
+/// The read fails, a value cannot be read, or the read sorts too many values.
 pub fn read_with_evicted<T>(
     read: impl FnOnce(Fetch<'_>) -> Result<T, RequestError>,
 ) -> Result<T, RequestError> {
@@ -119,7 +120,8 @@ fn sorts_too_many() -> RequestError {
     RequestError::Invalid(why.into())
 }
 
-/// The client tries again. By then, the node fetches the file, or knows that it is gone.
+/// Converts an I/O error into an error that the client retries. By then, the node is fetching the
+/// file, or knows that it is gone.
 fn read_failed(error: io::Error) -> RequestError {
     tracing::debug!(%error, "cannot read a file for a query");
     RequestError::ReadFailed
@@ -162,7 +164,7 @@ struct OldItems<'a> {
     rest: Option<KeyRange>,
     /// The next keys that the files change.
     changed: BTreeMap<Bytes, FirstChange<'a>>,
-    /// How many to look for. A query with a limit usually needs few.
+    /// The limit on the size of `changed`. A query with a limit usually needs few keys.
     changed_max: usize,
     /// The items after all changes in the files.
     later: Peekable<Box<dyn Iterator<Item = &'a Item> + 'a>>,
@@ -250,7 +252,7 @@ impl<'a> OldItems<'a> {
         Ok(())
     }
 
-    /// The last key that `changed` has room for, if it is full.
+    /// The last key of `changed` in the order of the query, if `changed` is full.
     fn last_key(&self) -> Option<&Bytes> {
         let mut keys = self.changed.keys();
         let last = if self.query.is_key_order_reversed() {
@@ -261,7 +263,7 @@ impl<'a> OldItems<'a> {
         last.filter(|_| self.changed.len() == self.changed_max)
     }
 
-    /// Adds the changes in a block of the index.
+    /// Adds the first change of each key in an index block to `changed`.
     fn add_changed(
         &mut self,
         (file, span): Part<'a>,
@@ -270,7 +272,9 @@ impl<'a> OldItems<'a> {
     ) -> io::Result<()> {
         // A key that changes all the time fills whole blocks, which need not be read.
         let known = self.changed.get(&index.first_key);
-        if index.first_key == index.last_key && known.is_some_and(|it| it.revision < span.first) {
+        if index.first_key == index.last_key
+            && known.is_some_and(|change| change.revision < span.first)
+        {
             return Ok(());
         }
 
@@ -310,10 +314,12 @@ fn precedes(key: &[u8], other: &[u8], reverse: bool) -> bool {
 fn load(key: &[u8], change: FirstChange<'_>) -> io::Result<Item> {
     let file = change.file;
     let block = file.read_records(change.block)?;
-    let mut records = file.decode::<Record<'_>>(&block)?.into_iter();
-    let record = records.find(|it| it.position.revision == change.revision && it.key == key);
-    let before = record.and_then(|record| record.before);
-    let before = before.ok_or_else(|| file.damaged("its index names a change that it lacks"))?;
+    let before = file
+        .decode::<Record<'_>>(&block)?
+        .into_iter()
+        .find(|record| record.position.revision == change.revision && record.key == key)
+        .and_then(|record| record.before)
+        .ok_or_else(|| file.damaged("its index names a change that it lacks"))?;
 
     let item = before.to_item(key);
     // The file is from another member, or from before a restart.

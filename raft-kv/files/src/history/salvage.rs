@@ -1,4 +1,4 @@
-//! Reads the items in history files, however damaged they are.
+//! Reads the intact items from corrupt history files, for disaster recovery.
 
 use std::path::Path;
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! Reads the changes for a watcher that is behind the changes in memory.
+//! Reads history files for a watcher whose next changes are no longer in memory.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -10,14 +10,15 @@ use raft_kv_store::large_value::without_evicted;
 use super::Archive;
 use super::file::{HistoryFile, IndexEntry, Position, Record, Span, Value};
 
-/// If more blocks of a file's index have watched keys, it is faster to read all of its records.
+/// The maximum number of index blocks that a read consults in a file. If more have watched keys, it
+/// is faster to read all records.
 const INDEX_BLOCKS_MAX: usize = 4;
-/// After this many blocks without a change for the watcher, others get a turn.
+/// A read ends after this many blocks without a matching change, so that other watchers are served.
 const BLOCKS_MAX: usize = 256;
 /// About how much memory an event takes without its keys and values.
 pub const EVENT_BYTES: u64 = 256;
 
-/// A read of the next changes for a watcher.
+/// A read of a watcher's next changes from the history files.
 #[derive(Debug)]
 pub struct WatchRead {
     pub archive: Archive,
@@ -28,7 +29,7 @@ pub struct WatchRead {
     pub from: Position,
     /// The last revision to read. The files must have all revisions up to it.
     pub last: Revision,
-    /// About the most bytes of events, though one event is always allowed.
+    /// The approximate limit on the size of the events, though one event is always allowed.
     pub bytes_max: u64,
 }
 
@@ -41,7 +42,7 @@ pub struct WatchChunk {
 }
 
 impl WatchRead {
-    /// Reads the changes. Waits for the disk.
+    /// Reads the changes. Blocks on disk I/O.
     ///
     /// # Errors
     /// A file cannot be read.
@@ -65,8 +66,8 @@ impl WatchRead {
         Ok(chunk)
     }
 
-    /// The numbers of the blocks that may have changes for the watcher. Adds the number of blocks
-    /// to `read`.
+    /// The numbers of the record blocks that may have changes for the watcher. Counts these blocks
+    /// and the index blocks in `blocks_read`.
     fn blocks(
         &self,
         file: &HistoryFile,
@@ -115,8 +116,10 @@ impl WatchRead {
                     continue;
                 }
 
-                let open = chunk.changes.last_mut();
-                let open = open.filter(|change| change.revision == revision);
+                let open = chunk
+                    .changes
+                    .last_mut()
+                    .filter(|change| change.revision == revision);
                 // Only here is it known whether the last revision is complete. One revision may
                 // be larger than the memory.
                 if bytes > self.bytes_max {

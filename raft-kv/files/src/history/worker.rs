@@ -1,4 +1,4 @@
-//! The work on history files that waits for the disk. Threads of the node run these tasks.
+//! The blocking disk I/O on history files, which runs on the node's worker threads.
 
 use std::io;
 use std::ops::RangeInclusive;
@@ -11,14 +11,15 @@ use raft_kv_store::history::{History, KeyChange, Released};
 use raft_log::{FileHandle, Files};
 
 use super::change_blocks::{FetchedChanges, record_of};
-use super::file::{self, HistoryFile, PREFIX, RecordWriter, Span};
+use super::file::{self, FILE_NAME_PREFIX, HistoryFile, RecordWriter, Span};
 use crate::blocks::{self, BlockFile, BlockWriter, Open};
 
-/// The names of the files that are being written and received.
+/// The temporary name of the history file that is being written from memory.
 const WRITTEN: &str = "history-written.part";
+/// The temporary name of the history file that is being fetched from other members.
 const RECEIVED: &str = "history-received.part";
 
-/// Work on history files. Tasks that change files must run in their order.
+/// A task on history files, for a worker thread. Tasks that change files must run in order.
 #[derive(Debug)]
 pub enum HistoryTask {
     /// Find the files of this cluster, and remove incomplete ones.
@@ -29,7 +30,7 @@ pub enum HistoryTask {
         revisions: RangeInclusive<Revision>,
         file_bytes: u64,
     },
-    /// Write a file with what a compaction at the last revision of `file` leaves of it.
+    /// Write a file with the changes that remain of `file` after a compaction at its last revision.
     Compact {
         file: Arc<HistoryFile>,
         file_bytes: u64,
@@ -39,15 +40,15 @@ pub enum HistoryTask {
     Receive(FetchedChanges),
     /// Remove the file that was being received.
     Abandon,
-    /// Free memory.
+    /// Drop released changes, so that the node loop does not spend time on freeing their memory.
     Free(Released),
 }
 
-/// The result of a task.
+/// The result of a [`HistoryTask`].
 #[derive(Debug)]
 pub enum HistoryResult {
     Opened(io::Result<Vec<HistoryFile>>),
-    /// The file is durable.
+    /// A file with changes from memory is written and durable.
     Written(io::Result<HistoryFile>),
     /// The file that replaces a compacted one is durable.
     Compacted(io::Result<HistoryFile>),
@@ -57,12 +58,12 @@ pub enum HistoryResult {
     Received(io::Result<Option<HistoryFile>>),
 }
 
-/// Runs tasks.
+/// Runs [`HistoryTask`]s on a worker thread.
 pub struct HistoryWorker<F: Files> {
     files: F,
     dir: PathBuf,
     open: Arc<Open>,
-    /// Known after [`HistoryTask::Open`].
+    /// The cluster id in the file names. It is known after [`HistoryTask::Open`].
     cluster: ClusterId,
     received: Option<Unfinished<F>>,
 }
@@ -75,7 +76,7 @@ struct Unfinished<F: Files> {
 }
 
 impl<F: Files> HistoryWorker<F> {
-    /// `dir` is the data directory.
+    /// Creates a worker for the history files in the data directory `dir`.
     pub fn new(files: F, dir: &Path) -> Self {
         let reader = files.clone();
         Self {
@@ -103,8 +104,9 @@ impl<F: Files> HistoryWorker<F> {
             } => {
                 let (first, last) = revisions.into_inner();
                 let span = Span { first, last };
-                let revisions = history.iter_from(span.first);
-                let revisions = revisions.take_while(|(revision, _)| *revision <= span.last);
+                let revisions = history
+                    .iter_from(span.first)
+                    .take_while(|(revision, _)| *revision <= span.last);
                 let written = self.write(revisions, span, file_bytes, is_cancelled);
                 return Some(HistoryResult::Written(written));
             }
@@ -117,12 +119,15 @@ impl<F: Files> HistoryWorker<F> {
                 return Some(HistoryResult::Removed);
             }
             HistoryTask::Receive(changes) => {
-                let received = self.receive(&changes, is_cancelled);
-                let received = received.inspect_err(|_| self.abandon());
+                let received = self
+                    .receive(&changes, is_cancelled)
+                    .inspect_err(|_| self.abandon());
                 return Some(HistoryResult::Received(received));
             }
             HistoryTask::Abandon => self.abandon(),
-            HistoryTask::Free(released) => drop(released),
+            HistoryTask::Free(released) => {
+                drop(released);
+            }
         }
         None
     }
@@ -143,13 +148,13 @@ impl<F: Files> HistoryWorker<F> {
                         }
                     }
                 }
-                // It is incomplete, or its revisions are those of another cluster.
-                None if name.starts_with(PREFIX) => self.remove(&path),
+                // The file is incomplete, or belongs to another cluster.
+                None if name.starts_with(FILE_NAME_PREFIX) => self.remove(&path),
                 None => {}
             }
         }
 
-        // A file that contains another one may be damaged, and the other one a part of its
+        // A file that contains another one may be corrupt, and the other one a part of its
         // replacement. The archive must know that, or it would keep only the larger one.
         for file in &found {
             let is_inside = |other: &HistoryFile| {
@@ -157,7 +162,7 @@ impl<F: Files> HistoryWorker<F> {
                 other.span != file.span && file.span.contains(first) && file.span.contains(last)
             };
             if found.iter().any(is_inside) {
-                // This marks the file if it fails.
+                // A failed check marks the file as corrupt.
                 let _ = file.verify();
             }
         }
@@ -169,7 +174,7 @@ impl<F: Files> HistoryWorker<F> {
         Ok(found)
     }
 
-    /// The file with these revisions.
+    /// Describes the file with these revisions, without opening it.
     fn file(&self, span: Span, bytes: u64) -> HistoryFile {
         let name = file::name(self.cluster, span);
         let blocks = BlockFile::new(self.dir.join(&name), &name, bytes, self.open.clone());
@@ -258,7 +263,7 @@ impl<F: Files> HistoryWorker<F> {
         // final name.
         out.sync_all()?;
         self.files.rename(&self.dir.join(now), &file.path)?;
-        // If this fails, the file stays. It may have replaced a damaged one.
+        // If this sync fails, the file stays, because it may have replaced a corrupt file.
         self.files.sync_dir(&self.dir)?;
         Ok(file)
     }

@@ -63,7 +63,7 @@ fn a_checkpoint_survives_a_power_loss_at_every_operation() {
     }
 }
 
-/// The log refers to the checksum of the damaged file, and accepts no other one for that entry.
+/// The log refers to the checksum of the corrupt file, and accepts no other one for that entry.
 #[test]
 fn a_snapshot_that_is_taken_again_keeps_its_form() {
     let small = DataConfig {

@@ -1,4 +1,4 @@
-//! Damaged data files, and their repair.
+//! Corrupt data files, and their repair.
 
 use super::*;
 

@@ -400,7 +400,10 @@ impl Node {
             meanwhile(self, from);
             let items = ObjectToRead::Backend(StoreObjectToRead::Items { store: None });
             let blocks = from.respond(&mut download, items);
-            item_bytes += blocks.iter().map(|it| it.content.len()).sum::<usize>();
+            item_bytes += blocks
+                .iter()
+                .map(|block| block.content.len())
+                .sum::<usize>();
             stored = self.store_items(StoreJob::AddItems {
                 transfer: TRANSFER,
                 blocks,

@@ -20,21 +20,22 @@ use raft_node_protocol::access::{has_limited_share, is_fair};
 use tokio::sync::oneshot;
 use tracing::warn;
 
-/// What each connection may always hold, in bytes. It is in addition to the size of the budget.
+/// The memory that each connection may always hold, in addition to the size of the budget.
 pub const ALLOWANCE_BYTES: usize = 64 << 10;
 
-/// The user for all clients that have not proven who they are. No real user has this name.
+/// The pseudo-user that all unauthenticated clients share. No real user has this name.
 pub const STRANGERS: Bytes = Bytes::from_static(b"?");
 
-/// The least time between two warnings about one budget.
+/// The minimum time between two warnings about one budget.
 const LOG_INTERVAL: Duration = Duration::from_secs(60);
 
-/// All budgets of a node.
+/// All memory budgets of a node.
 #[derive(Debug, Default)]
 pub struct Budgets(Mutex<Vec<Arc<Budget>>>);
 
 impl Budgets {
-    /// Creates a budget of this size. Metrics and warnings have its name.
+    /// Creates and registers a budget of `size_bytes`. `name` identifies the budget in metrics and
+    /// warnings.
     pub fn add(&self, name: &'static str, size_bytes: usize) -> Arc<Budget> {
         let budget = Arc::new(Budget {
             name,
@@ -45,7 +46,7 @@ impl Budgets {
         budget
     }
 
-    /// The present state of each budget.
+    /// Returns the current metrics of each budget.
     pub fn metrics(&self) -> Vec<BudgetMetrics> {
         let metrics = |budget: &Arc<Budget>| {
             let state = lock(&budget.state);
@@ -60,20 +61,20 @@ impl Budgets {
     }
 }
 
-/// The state of a budget at one moment.
+/// The size and usage of a memory budget at one moment.
 #[derive(Clone, Copy, Debug)]
 pub struct BudgetMetrics {
-    /// See [`Budgets::add`].
+    /// The name that was given to [`Budgets::add`].
     pub name: &'static str,
-    /// The most that connections can hold beyond their allowances.
+    /// The maximum memory that connections can hold beyond their allowances.
     pub size_bytes: u64,
-    /// What they hold of it.
+    /// The memory that connections currently hold beyond their allowances.
     pub used_bytes: u64,
-    /// How often memory was refused, or had to be waited for.
+    /// How often a request for memory was rejected or had to wait.
     pub shortages: u64,
 }
 
-/// An amount of memory for one purpose.
+/// A fixed amount of memory that all client connections share for one purpose, such as replies.
 #[derive(Debug)]
 pub struct Budget {
     name: &'static str,
@@ -82,7 +83,8 @@ pub struct Budget {
 }
 
 impl Budget {
-    /// What an amount counts. Nobody can hold half of a budget, so more would wait forever.
+    /// Returns the amount that a request for `bytes` is charged: at most a third of the budget. No
+    /// connection can hold half of a budget, so a larger charge could wait forever.
     fn counted(&self, bytes: usize) -> usize {
         bytes.min(self.size_bytes / 3)
     }
@@ -91,9 +93,9 @@ impl Budget {
 #[derive(Debug, Default)]
 struct State {
     used_bytes: usize,
-    /// What each user with a limited share holds, if anything.
+    /// The bytes that each user with a limited share holds. Users that hold nothing have no entry.
     by_user: BTreeMap<Bytes, usize>,
-    /// At most one of each connection, the oldest first.
+    /// The requests that wait for memory, oldest first. Each connection has at most one here.
     waiting: Vec<Waiter>,
     shortages: u64,
     logged_at: Option<Instant>,
@@ -106,22 +108,24 @@ struct Waiter {
     granted: oneshot::Sender<Permit>,
 }
 
-/// What one connection holds of a budget. All clones are for the same connection.
+/// Tracks the memory that one connection holds of a budget. All clones refer to the same
+/// connection.
 #[derive(Clone, Debug)]
 pub struct Account {
     connection: Arc<Connection>,
-    /// None if the user has no limited share. Each request has accounts, so they must be small.
+    /// The user whose share is charged too. `None` if the user has no limited share. The `Arc`
+    /// keeps accounts small, because each request has some.
     user: Option<Arc<Bytes>>,
 }
 
-/// The numbers change only while the budget is locked.
+/// The memory usage of one connection. The counters change only while the budget is locked.
 #[derive(Debug)]
 struct Connection {
     budget: Arc<Budget>,
     allowance_used_bytes: AtomicUsize,
-    /// Beyond the allowance.
+    /// The memory that the connection holds beyond its allowance.
     held_bytes: AtomicUsize,
-    /// Held by the request that is among the waiters of the budget.
+    /// Locked by the connection's one request that is in the budget's queue of waiters.
     waiting: tokio::sync::Mutex<()>,
 }
 
@@ -141,7 +145,8 @@ impl Account {
         }
     }
 
-    /// Returns this account for requests that also count towards the share of this user.
+    /// Returns an account of the same connection, whose requests also count towards the share of
+    /// `user`.
     #[must_use]
     pub fn of_user(&self, user: Bytes) -> Self {
         Self {
@@ -150,7 +155,8 @@ impl Account {
         }
     }
 
-    /// Takes memory. None if the connection or its user would hold more than is left for others.
+    /// Reserves memory without waiting. Returns `None` if the connection or its user would hold
+    /// more than is left for others.
     #[must_use]
     pub fn try_take(&self, bytes: usize) -> Option<Permit> {
         let mut state = lock(&self.connection.budget.state);
@@ -161,7 +167,8 @@ impl Account {
         permit
     }
 
-    /// Waits until it can take the memory. Connections that hold little are served first.
+    /// Reserves memory, and waits until enough is free. Connections that hold little are served
+    /// first.
     #[expect(clippy::missing_panics_doc, reason = "only if an invariant is broken")]
     pub async fn take(&self, bytes: usize) -> Permit {
         if let Some(permit) = self.try_take(bytes) {
@@ -186,7 +193,7 @@ impl Account {
         permit.await.expect("a waiter stays until it is served")
     }
 
-    /// Counts a shortage, and logs it if that was not done lately.
+    /// Counts a memory shortage, and logs a warning at most once per [`LOG_INTERVAL`].
     fn report_shortage(&self, mut state: MutexGuard<'_, State>) {
         state.shortages += 1;
         if state
@@ -219,7 +226,8 @@ impl Account {
 }
 
 impl State {
-    /// Takes memory for an account, from its allowance if possible.
+    /// Reserves memory for an account, from its allowance if possible. Returns `None` if the
+    /// account would exceed its fair share.
     fn grant(&mut self, account: &Account, bytes: usize) -> Option<Permit> {
         let Account { connection, user } = account;
         let size_bytes = connection.budget.size_bytes;
@@ -228,7 +236,9 @@ impl State {
         let allowance_used = connection.allowance_used_bytes.load(Relaxed) + bytes;
         let is_allowance = allowance_used <= ALLOWANCE_BYTES;
         if is_allowance {
-            (connection.allowance_used_bytes).store(allowance_used, Relaxed);
+            connection
+                .allowance_used_bytes
+                .store(allowance_used, Relaxed);
         } else {
             let left = (size_bytes - self.used_bytes).checked_sub(bytes)?;
             let of_connection = account.held_bytes() + bytes;
@@ -257,7 +267,9 @@ impl State {
     fn release(&mut self, permit: &Permit) {
         let Account { connection, user } = &permit.account;
         if permit.is_allowance {
-            (connection.allowance_used_bytes).fetch_sub(permit.bytes, Relaxed);
+            connection
+                .allowance_used_bytes
+                .fetch_sub(permit.bytes, Relaxed);
             return;
         }
 
@@ -273,7 +285,8 @@ impl State {
         }
     }
 
-    /// Takes the memory for all waiters that can have it now.
+    /// Reserves memory for each waiter that fits now. Returns the permits, which the caller must
+    /// send.
     fn grant_to_waiters(&mut self) -> Vec<(oneshot::Sender<Permit>, Permit)> {
         let mut waiting = std::mem::take(&mut self.waiting);
         waiting.retain(|waiter| !waiter.granted.is_closed());
@@ -290,7 +303,7 @@ impl State {
     }
 }
 
-/// Memory that a connection holds until this is dropped.
+/// A reservation of memory, which the connection holds until the permit is dropped.
 #[derive(Debug)]
 #[must_use = "the capacity is free again as soon as the permit is dropped"]
 pub struct Permit {
@@ -300,13 +313,13 @@ pub struct Permit {
 }
 
 impl Permit {
-    /// The account that holds it.
+    /// Returns the account that holds this permit.
     #[must_use]
     pub fn account(&self) -> &Account {
         &self.account
     }
 
-    /// Whether it is enough for this amount.
+    /// Whether this permit is large enough for `bytes`.
     #[must_use]
     pub fn covers(&self, bytes: usize) -> bool {
         self.bytes >= self.account.connection.budget.counted(bytes)
@@ -319,7 +332,7 @@ impl Drop for Permit {
         let mut state = lock(&connection.budget.state);
         state.release(self);
 
-        // An allowance is of use only to its own connection.
+        // A released allowance can only help a waiter of the same connection.
         if state.waiting.is_empty() || (self.is_allowance && connection.waiting.try_lock().is_ok())
         {
             return;
@@ -327,14 +340,15 @@ impl Drop for Permit {
         let grants = state.grant_to_waiters();
         drop(state);
 
-        // A waiter that has just left drops its permit, which locks the budget again.
+        // Send the permits after unlocking. If a waiter was just cancelled, its permit is dropped
+        // here, which locks the budget again.
         for (granted, permit) in grants {
             let _ = granted.send(permit);
         }
     }
 }
 
-/// Never poisoned, because no code panics while it holds a lock.
+/// Locks a mutex, and ignores poisoning. No code in this crate panics while it holds a lock.
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

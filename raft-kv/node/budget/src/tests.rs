@@ -17,7 +17,7 @@ fn take_all(account: &Account, bytes: usize) -> Vec<Permit> {
     std::iter::from_fn(|| account.try_take(bytes)).collect()
 }
 
-/// What new connections hold when the next one gets no more than its allowance.
+/// Reserves `bytes` on new connections until the budget rejects one, and returns the permits.
 fn exhaust(budget: &Arc<Budget>, bytes: usize) -> Vec<Permit> {
     std::iter::from_fn(|| Account::new(budget).try_take(bytes)).collect()
 }
@@ -114,7 +114,7 @@ fn waiters_that_leave_keep_nothing() {
     }
     assert_eq!(lock(&budget.state).waiting.len(), 1);
 
-    // This one is served, but never looks.
+    // This waiter is granted a permit, but is dropped before it receives the permit.
     let mut taking = Box::pin(account.take(MIB));
     assert!(poll(taking.as_mut()).is_none());
     drop((held, taking));

@@ -1,4 +1,5 @@
-//! Requests of operators: changes of the membership, leadership transfers, and checks of files.
+//! Admin requests, such as membership changes, leadership transfers and scrubs, and the search for
+//! the leader that serves them.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -13,16 +14,16 @@ use super::Client;
 use super::failure::{Cause, EndpointReport, EndpointState, Failure};
 use super::machine::{Ask, End, Extension};
 
-/// The longest wait for the status of one node, while the client looks for the leader. It doubles
-/// after a round in which no node has answered in time, because the cluster may be far away.
+/// The timeout for the status of one node, while the client looks for the leader. It doubles after
+/// a round in which no node has responded in time, because the network latency may be high.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
 /// The pause before the client asks all nodes again.
 const PAUSE: Duration = Duration::from_millis(50);
 
-/// Why an operator's request failed.
+/// Why an admin request failed.
 #[derive(Clone, PartialEq, Eq, thiserror::Error)]
 pub enum AdminError<E: AppError = Never> {
-    /// The leader refused the request. Nothing has changed.
+    /// The leader rejected the request. Nothing has changed.
     #[error("{0}")]
     Refused(RequestError<E>),
     /// The request was not applied and never will be.
@@ -33,7 +34,7 @@ pub enum AdminError<E: AppError = Never> {
     Unknown(Failure<E>),
 }
 
-/// An error that leaves `main` is printed with `{:?}`, and people need its message.
+/// Prints the `Display` message, because an error that `main` returns is printed with `{:?}`.
 impl<E: AppError> fmt::Debug for AdminError<E> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         fmt::Display::fmt(self, f)
@@ -41,8 +42,8 @@ impl<E: AppError> fmt::Debug for AdminError<E> {
 }
 
 impl<P: Protocol, X: Extension<P>> Client<P, X> {
-    /// Sends an operator's request to the leader. It is safe to repeat a request, because it
-    /// changes nothing if it is already fulfilled.
+    /// Sends an admin request to the leader. It is safe to repeat a request, because it changes
+    /// nothing if it is already fulfilled.
     ///
     /// # Errors
     /// See [`AdminError`].
@@ -57,12 +58,12 @@ impl<P: Protocol, X: Extension<P>> Client<P, X> {
         }
     }
 
-    /// Asks the node at `address` about the last check of its files, once. With `start`, the node
-    /// starts a check first, unless one is in progress. Returns none if no operator has started a
-    /// check since the start of the node.
+    /// Asks the node at `address` for the report of its last scrub, without retries. With `start`,
+    /// the node starts a scrub first, unless one is in progress. Returns none if no operator has
+    /// started a scrub since the node started.
     ///
     /// # Errors
-    /// The state of the endpoint, if it refused the request or did not answer.
+    /// The state of the endpoint, if it rejected the request or did not respond.
     pub async fn check_files(
         &self,
         address: &str,
@@ -98,7 +99,7 @@ impl<P: Protocol, X: Extension<P>> Client<P, X> {
         let mut status_timeout = STATUS_TIMEOUT;
 
         while Instant::now() < deadline {
-            // The node that another one has named as the leader comes first.
+            // Ask the node from the last leader hint first.
             let mut to_ask: VecDeque<String> = hint.take().into_iter().collect();
             to_ask.extend(self.known_addresses());
             let mut visited: Vec<String> = Vec::new();
@@ -106,19 +107,19 @@ impl<P: Protocol, X: Extension<P>> Client<P, X> {
             let round_started = Instant::now();
 
             while let Some(address) = to_ask.pop_front() {
-                // Nodes can name each other in a circle.
+                // Leader hints can form a cycle.
                 if visited.contains(&address) {
                     continue;
                 }
                 visited.push(address.clone());
 
                 let started = Instant::now();
-                // One node that does not answer must not use up the whole time.
+                // One unresponsive node must not use up the whole time.
                 let client = self.until(deadline.min(started + status_timeout));
                 let state = match client.status(&address).await {
                     Ok(status) if status.is_leader() => {
                         has_answer = true;
-                        // Only the leader gets the request, because the others would refuse it.
+                        // Only the leader gets the request, because the others would reject it.
                         match self.attempt(deadline, ask(address.clone())).await? {
                             Ok(reply) => return Ok((address, reply)),
                             Err(EndpointState::Error(error @ RequestError::NotNow(_))) => {
@@ -149,7 +150,8 @@ impl<P: Protocol, X: Extension<P>> Client<P, X> {
                     hint = Some(leader.address.clone());
                 }
 
-                // At the deadline, a node had no time to answer again.
+                // After the deadline, keep a node's earlier report: it had no time to respond
+                // again.
                 let is_known = reports.iter().any(|report| report.address == address);
                 if !is_known || Instant::now() < deadline {
                     reports.retain(|report| report.address != address);
@@ -157,14 +159,14 @@ impl<P: Protocol, X: Extension<P>> Client<P, X> {
                 }
             }
 
-            // All nodes may need more time, or only the leader that the others have named.
+            // The status timeout may be too short for all nodes, or only for the hinted leader.
             if (!has_answer || hint.is_some()) && round_started.elapsed() >= status_timeout {
                 status_timeout *= 2;
-                // That leader may have been replaced meanwhile.
+                // The hinted leader may have been replaced meanwhile.
                 hint = None;
             }
 
-            // Waiting does not help a user whom all nodes refuse.
+            // Waiting does not help a user whom all nodes reject.
             if let Some(error) = denied_by_all(&reports) {
                 return Err(AdminError::Refused(error));
             }
@@ -186,7 +188,8 @@ impl<P: Protocol, X: Extension<P>> Client<P, X> {
         }))
     }
 
-    /// Makes one attempt. `Ok(Err(_))` means that another attempt may succeed.
+    /// Sends a request once to the presumed leader. `Ok(Err(_))` means that another attempt may
+    /// succeed.
     async fn attempt(
         &self,
         deadline: Instant,
@@ -196,11 +199,11 @@ impl<P: Protocol, X: Extension<P>> Client<P, X> {
             End::Replied { reply, .. } => Ok(Ok(reply)),
             End::Unknown(failure) => Err(AdminError::Unknown(failure)),
             End::NotApplied(failure) => match failure.cause {
-                // It has lost its leadership since it sent its status.
+                // The node has lost its leadership since it sent its status.
                 Cause::Endpoint(EndpointState::Error(RequestError::NotLeader { leader })) => {
                     Ok(Err(EndpointState::Follows(leader)))
                 }
-                // Every other node would refuse the request for the same reason.
+                // Every other node would reject the request for the same reason.
                 Cause::Endpoint(EndpointState::Error(error)) if is_final(&error) => {
                     Err(AdminError::Refused(error))
                 }
@@ -211,7 +214,7 @@ impl<P: Protocol, X: Extension<P>> Client<P, X> {
     }
 }
 
-/// Whether the request or its user is at fault, and not the node.
+/// Whether a retry cannot help, because the request or its user is at fault, and not the node.
 fn is_final<E: AppError>(error: &RequestError<E>) -> bool {
     error.is_denial()
         || matches!(
@@ -220,7 +223,7 @@ fn is_final<E: AppError>(error: &RequestError<E>) -> bool {
         )
 }
 
-/// The error, if no node that has answered wants to answer this user.
+/// The access denial, if every node that has responded has denied this user.
 fn denied_by_all<E: AppError>(reports: &[EndpointReport<E>]) -> Option<RequestError<E>> {
     let mut denial = None;
     for report in reports {
@@ -229,7 +232,7 @@ fn denied_by_all<E: AppError>(reports: &[EndpointReport<E>]) -> Option<RequestEr
             EndpointState::Follows(_) | EndpointState::Leads | EndpointState::Error(_) => {
                 return None;
             }
-            // Nodes that have not answered say nothing about the user.
+            // Nodes that have not responded say nothing about the user.
             _ => {}
         }
     }

@@ -1,4 +1,4 @@
-//! Fetches a backup in chunks. On a long link, several of them are under way at the same time.
+//! Fetches a backup in chunks. Requests are pipelined, for links with high latency.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -23,7 +23,7 @@ const PAUSE: Duration = Duration::from_millis(50);
 #[derive(Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum BackupFailure<E: AppError = Never> {
-    /// No leader was found, or the leader refused the request.
+    /// No leader was found, or the leader rejected the request.
     #[error("{0}")]
     NotBegun(AdminError<E>),
     /// The node cannot continue the backup.
@@ -31,24 +31,24 @@ pub enum BackupFailure<E: AppError = Never> {
     Refused {
         /// The address of the node.
         address: String,
-        /// The number of bytes received before.
+        /// The number of bytes received before the failure.
         received: u64,
         /// The error of the node.
         why: RequestError<E>,
     },
-    /// The node no longer answers.
+    /// The node no longer responds.
     #[error("the backup was interrupted after {received} bytes: {address}: {why}")]
     Lost {
         /// The address of the node.
         address: String,
-        /// The number of bytes received before.
+        /// The number of bytes received before the failure.
         received: u64,
         /// The outcome of the last request.
         why: Failure<E>,
     },
 }
 
-/// An error that leaves `main` is printed with `{:?}`, and people need its message.
+/// Prints the `Display` message, because an error that `main` returns is printed with `{:?}`.
 impl<E: AppError> fmt::Debug for BackupFailure<E> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         fmt::Display::fmt(self, f)
@@ -56,14 +56,14 @@ impl<E: AppError> fmt::Debug for BackupFailure<E> {
 }
 
 /// A backup that is being fetched from a node: the bytes of a snapshot file
-/// (`raft-log/src/snapshot_format.rs`). The node sends the last ones only if the state would
-/// restore. Write them to a file with the `BackupWriter` of `raft-node-machine`.
+/// (`raft-log/src/snapshot_format.rs`). The node sends the last bytes only if the state can be
+/// restored. Write them to a file with the `BackupWriter` of `raft-node-machine`.
 ///
 /// The node discards the backup if no chunk is requested for 30 seconds.
 #[must_use = "the backup ends as soon as the stream is dropped"]
 pub struct BackupStream<P: Protocol, X: Extension<P> = ()> {
     client: Client<P, X>,
-    /// The time limit for each chunk.
+    /// The timeout for each chunk.
     silence: Duration,
     address: String,
     id: u64,
@@ -71,7 +71,7 @@ pub struct BackupStream<P: Protocol, X: Extension<P> = ()> {
     /// The first chunk, which arrives with the reply that opens the stream.
     first: Option<BackupChunk>,
     ended: bool,
-    /// The requests for the next chunks, in order. Each returns its end and the time that it took.
+    /// The pipelined requests for the next chunks, in order. Each returns its outcome and latency.
     ahead: VecDeque<JoinHandle<(End<P>, Duration)>>,
     /// How many chunks to request ahead.
     window: usize,
@@ -91,7 +91,7 @@ impl<P: Protocol, X: Extension<P>> Client<P, X> {
             offset: 0,
             here: false,
         };
-        // Each chunk may take this time again, however long the whole backup takes.
+        // Each chunk gets this whole timeout, however long the whole backup takes.
         let deadline = self.deadline();
         let silence = deadline.saturating_duration_since(Instant::now());
 
@@ -111,9 +111,9 @@ impl<P: Protocol, X: Extension<P>> Client<P, X> {
         self.backup_stream(address, reply, silence)
     }
 
-    /// Starts a backup at the node with this address, whether it leads or not. It is like that of
-    /// [`backup`](Self::backup), unless the node reaches no majority. Then it has the state of that
-    /// node, which may be old, or fails if access is closed.
+    /// Like [`backup`](Self::backup), but from the node at `address`, whether it leads or not. If
+    /// that node reaches no majority, the backup has the node's local state, which may be stale, or
+    /// fails if authentication is enabled.
     ///
     /// # Errors
     /// [`BackupFailure::NotBegun`], after one attempt.
@@ -137,7 +137,7 @@ impl<P: Protocol, X: Extension<P>> Client<P, X> {
         }
     }
 
-    /// The backup that a node has begun with this reply.
+    /// Creates the stream from a node's reply to the request that starts a backup.
     fn backup_stream(
         &self,
         address: String,
@@ -186,8 +186,8 @@ impl<P: Protocol, X: Extension<P>> BackupStream<P, X> {
         self.received
     }
 
-    /// Returns the next bytes, or none at the end. If the connection is lost, it connects again,
-    /// within the client's timeout.
+    /// Returns the next bytes, or none at the end. Reconnects if the connection is lost, within the
+    /// client's timeout.
     ///
     /// # Errors
     /// If the backup cannot continue. Start another one.
@@ -218,7 +218,8 @@ impl<P: Protocol, X: Extension<P>> BackupStream<P, X> {
         Ok(Some(chunk.bytes))
     }
 
-    /// Fills the window. The end of the backup is not known yet, so some requests may go beyond it.
+    /// Sends requests for the next chunks until the window is full. The end of the backup is not
+    /// known yet, so some requests may go beyond it.
     fn request_ahead(&mut self, chunk_bytes: u64) {
         while self.ahead.len() < self.window {
             let ask = self.ask(self.received + self.ahead.len() as u64 * chunk_bytes);
@@ -243,7 +244,7 @@ impl<P: Protocol, X: Extension<P>> BackupStream<P, X> {
         )) = ended
             && (chunk.id, chunk.offset) == (self.id, self.received)
         {
-            // On a slow link, a larger window would only bring the chunks near their time limit.
+            // On a slow link, a larger window would only bring the chunks near their timeout.
             self.window = if took < self.silence / 4 {
                 (self.window + 1).min(BACKUP_WINDOW)
             } else {
@@ -257,7 +258,8 @@ impl<P: Protocol, X: Extension<P>> BackupStream<P, X> {
         None
     }
 
-    /// Always for the same node, because only this one has the backup.
+    /// Builds the request for the chunk at `offset`. It always goes to the node that started the
+    /// backup, because no other node has the backup.
     fn ask(&self, offset: u64) -> Ask<P, X::Read> {
         Ask::Backup {
             address: self.address.clone(),
@@ -267,7 +269,7 @@ impl<P: Protocol, X: Extension<P>> BackupStream<P, X> {
         }
     }
 
-    /// Requests the next chunk, and again if the connection is lost.
+    /// Fetches the next chunk, and retries if the connection is lost.
     async fn fetch(&self) -> Result<BackupChunk, BackupFailure<P::Error>> {
         let deadline = Instant::now() + self.silence;
         let address = self.address.clone();

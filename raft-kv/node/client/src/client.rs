@@ -1,4 +1,4 @@
-//! The client: its options, its time limits, and the way of a request to the machine.
+//! `Client`, the async handle that submits requests to the machine, and its options and timeouts.
 
 use std::fmt;
 use std::hash::{BuildHasher, RandomState};
@@ -22,12 +22,12 @@ use crate::in_process::LocalNode;
 use crate::io::ClientIo;
 use crate::machine::{self, Ask, End, Extension, Machine, Message, ReadFrom, StreamKey};
 
-/// How often a caller that waits for a reason to stop asks the machine.
+/// How often `Client::wait_for_permanent_failure` polls the machine.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
-/// The longest time limit: 30 years. The clock cannot represent all times.
+/// The longest timeout: 30 years. `Instant` cannot represent arbitrarily distant times.
 const TIMEOUT_MAX: Duration = Duration::from_secs(30 * 365 * 86_400);
 
-/// The end of a time limit that starts now. Any limit is possible, even `Duration::MAX`.
+/// The deadline for a timeout that starts now. No timeout overflows, not even `Duration::MAX`.
 #[must_use]
 pub fn deadline_after(timeout: Duration) -> Instant {
     Instant::now() + timeout.min(TIMEOUT_MAX)
@@ -60,7 +60,8 @@ pub struct Options {
     /// set, the endpoints are addresses of that transport, `tls_dir` has no effect, and the client
     /// acts as `admin` unless it has a token.
     pub tunnels: Option<Tunnels>,
-    /// For a client in the process of a node: whether only a common name proves its user.
+    /// For a client in the process of a node: whether its user is authenticated only by the common
+    /// name of a certificate.
     #[doc(hidden)]
     pub by_common_name: bool,
 }
@@ -141,12 +142,11 @@ pub enum ConnectError {
     TokenWithoutTls,
 }
 
-/// The transport for the certificates in a directory, and the user that they are for. The user is
-/// empty if there is only a `ca.crt`.
+/// Loads the certificates in a directory. Returns their TLS transport, and the user that they
+/// authenticate. The user is empty if there is only a `ca.crt`.
 #[cfg(feature = "tls")]
-fn tls(dir: &Path) -> Result<(Arc<dyn Transport>, Bytes), ConnectError> {
-    let tls = raft_net_tcp::tls::Tls::for_client(dir);
-    let tls = tls.map_err(|error| {
+fn load_tls_transport(dir: &Path) -> Result<(Arc<dyn Transport>, Bytes), ConnectError> {
+    let tls = raft_net_tcp::tls::Tls::for_client(dir).map_err(|error| {
         if error.is_permission_denied() {
             ConnectError::TlsPermission(error.to_string())
         } else {
@@ -158,14 +158,14 @@ fn tls(dir: &Path) -> Result<(Arc<dyn Transport>, Bytes), ConnectError> {
         .own_certificate()
         .and_then(|own| match Caller::of_certificate(&own) {
             Some((_, caller)) => Some(caller.user),
-            // Nodes can write to the log anyway.
+            // A node's certificate acts as `admin`, because nodes can write to the log anyway.
             None => own.is_any_node().then(|| ADMIN.into()),
         });
     Ok((Arc::new(tls), user.unwrap_or_default()))
 }
 
 #[cfg(not(feature = "tls"))]
-fn tls(_: &Path) -> Result<(Arc<dyn Transport>, Bytes), ConnectError> {
+fn load_tls_transport(_: &Path) -> Result<(Arc<dyn Transport>, Bytes), ConnectError> {
     Err(ConnectError::Tls(
         raft_node_protocol::release::NO_TLS.into(),
     ))
@@ -173,9 +173,10 @@ fn tls(_: &Path) -> Result<(Arc<dyn Transport>, Bytes), ConnectError> {
 
 /// A client of a cluster whose nodes speak the protocol `P`. `X` adds reads and streams.
 ///
-/// It finds the leader and follows it to other nodes. One reachable node or a load balancer is
-/// enough, because nodes forward connections to each other. Concurrent requests share one connection. Writes are applied once, even if they
-/// are sent several times. Clones share the connections and the session.
+/// The client discovers the leader, and follows leader changes. One reachable node or a load
+/// balancer is enough, because nodes forward connections to each other. Concurrent requests share
+/// one connection. Writes are applied once, even if they are sent several times. Clones share the
+/// connections and the session.
 pub struct Client<P: Protocol, X: Extension<P> = ()> {
     inner: Arc<ClientInner<P, X>>,
     limit: Limit,
@@ -188,9 +189,9 @@ struct ClientInner<P: Protocol, X: Extension<P>> {
     permits: Semaphore,
     endpoints: Vec<String>,
     stream_bytes_max: usize,
-    /// The default time limit for requests.
+    /// The default timeout for requests.
     timeout: Duration,
-    /// A later deadline counts as this one, so that no sum with it overflows.
+    /// The cap on deadlines, so that arithmetic on them cannot overflow.
     deadline_max: Instant,
 }
 
@@ -198,6 +199,7 @@ struct ClientInner<P: Protocol, X: Extension<P>> {
 /// each idle stream.
 pub type OpenedStream<P, X> = (StreamKey, UnboundedReceiver<Message<P, X>>);
 
+/// How a client handle limits its requests: by a timeout for each, or by one shared deadline.
 #[derive(Clone, Copy)]
 enum Limit {
     After(Duration),
@@ -225,12 +227,12 @@ impl<P: Protocol, X: Extension<P>> Client<P, X> {
                 Arc::new(tunnels.clone()) as Arc<dyn Transport>,
                 ADMIN.into(),
             ),
-            (None, Some(dir)) => tls(dir)?,
+            (None, Some(dir)) => load_tls_transport(dir)?,
             (None, None) if options.token.is_some() => return Err(ConnectError::TokenWithoutTls),
             (None, None) => (Arc::new(Plain) as Arc<dyn Transport>, Bytes::new()),
         };
 
-        // If there is a token, it says who the user is, and not the certificate.
+        // A token takes precedence over the certificate in naming the user.
         let by_token = options.token.as_ref().map(Token::user);
         options.machine.user =
             by_token.map_or(user, |user| Bytes::copy_from_slice(user.as_bytes()));
@@ -238,8 +240,8 @@ impl<P: Protocol, X: Extension<P>> Client<P, X> {
     }
 
     /// Creates a client in the process of a node, with the node's transport. The node's certificate
-    /// says who it is, so it needs no user. The node must be the first endpoint, and is asked first
-    /// for reads.
+    /// authenticates the client, so it needs no user. The node must be the first endpoint, and is
+    /// asked first for reads.
     pub fn in_process<E>(
         node: Arc<dyn LocalNode<P>>,
         transport: Arc<dyn Transport>,
@@ -321,7 +323,7 @@ impl<P: Protocol, X: Extension<P>> Client<P, X> {
         })
     }
 
-    /// Returns a client with another time limit for each request. It shares the connections.
+    /// Returns a client with another timeout for each request. It shares the connections.
     #[must_use]
     pub fn timeout(&self, timeout: Duration) -> Self {
         Client {
@@ -339,8 +341,8 @@ impl<P: Protocol, X: Extension<P>> Client<P, X> {
         }
     }
 
-    /// Returns a client for tasks that continue after the deadline of this one. It has a time limit
-    /// for each request.
+    /// Returns a client with a timeout for each request instead of a fixed deadline, for tasks that
+    /// outlive this client's deadline.
     pub fn lasting(&self) -> Self {
         match self.limit {
             Limit::After(_) => self.clone(),
@@ -353,8 +355,8 @@ impl<P: Protocol, X: Extension<P>> Client<P, X> {
         &self.inner.endpoints
     }
 
-    /// Why it is no use to wait for the cluster: [`Cause::Refusing`], [`Cause::OtherCluster`] or
-    /// [`Cause::Closed`]. None if it may help.
+    /// The permanent failure that makes waiting for the cluster pointless: [`Cause::Refusing`],
+    /// [`Cause::OtherCluster`] or [`Cause::Closed`]. None if waiting may help.
     pub fn reason_to_stop(&self) -> Option<Cause<P::Error>> {
         self.inner.io.reason_to_stop()
     }
@@ -364,13 +366,13 @@ impl<P: Protocol, X: Extension<P>> Client<P, X> {
         self.inner.io.is_unidentified()
     }
 
-    /// The failure of a caller who has stopped waiting for the cluster, with what this client knows
-    /// about the endpoints.
+    /// Builds a [`Cause::Deadline`] failure with the state of all endpoints, for a caller that has
+    /// stopped waiting.
     pub fn timed_out(&self) -> Failure<P::Error> {
         self.inner.io.timed_out()
     }
 
-    /// Waits until there is a [`reason_to_stop`](Client::reason_to_stop).
+    /// Waits until there is a [`permanent_failure`](Client::permanent_failure).
     pub async fn stopped(&self) {
         while self.reason_to_stop().is_none() {
             sleep(LOOK_EVERY).await;
@@ -387,7 +389,7 @@ impl<P: Protocol, X: Extension<P>> Client<P, X> {
     /// Ends the session of this client, unless it has open requests. This is optional: the cluster
     /// discards unused sessions after some time. Waits for at most the client's timeout.
     pub async fn close(&self) {
-        // If this fails, the session expires.
+        // If the request fails, the session expires by itself.
         let _ = self.ask(Ask::EndSession).await;
     }
 
@@ -401,7 +403,7 @@ impl<P: Protocol, X: Extension<P>> Client<P, X> {
     /// requests, whatever its state machine is.
     ///
     /// # Errors
-    /// If no leader confirmed in time, or the leader refused this user.
+    /// If no leader confirmed in time, or the leader rejected this user.
     pub async fn confirm(&self) -> Result<(), Failure<P::Error>> {
         match self.ask(Ask::Confirm).await {
             End::Replied { .. } => Ok(()),
@@ -409,7 +411,7 @@ impl<P: Protocol, X: Extension<P>> Client<P, X> {
         }
     }
 
-    /// Sends a request and waits for the result.
+    /// Submits a request, and waits for its outcome.
     pub async fn ask(&self, ask: Ask<P, X::Read>) -> End<P> {
         let deadline = self.deadline();
         let is_urgent = ask.is_urgent();
@@ -433,14 +435,14 @@ impl<P: Protocol, X: Extension<P>> Client<P, X> {
         };
 
         let end = end.await;
-        // Held until here, so that the machine never has more requests than permits.
+        // The permit is held until here, so that the machine never has more requests than permits.
         drop(permit);
         // The I/O layer sends a result for each request, unless it has panicked.
         end.unwrap_or_else(|_| End::Unknown(Cause::Closed.into()))
     }
 
-    /// Opens a stream. The machine limits how much waits in the channel, so the caller must report
-    /// what it has [taken](Self::taken).
+    /// Opens a stream. The machine limits how many bytes the channel buffers, so the caller must
+    /// report what it has [consumed](Self::report_consumed).
     ///
     /// # Errors
     /// If the client is closed.
@@ -449,12 +451,12 @@ impl<P: Protocol, X: Extension<P>> Client<P, X> {
         opened.map_err(|_| Cause::Closed.into())
     }
 
-    /// Reports that the caller has taken this many bytes of a stream.
+    /// Reports that the caller has consumed this many bytes of a stream.
     pub fn taken(&self, key: StreamKey, bytes: usize) {
         self.inner.io.taken(key, bytes);
     }
 
-    /// See [`Machine::send_on_stream`].
+    /// Sends a request to the node that serves a stream. See [`Machine::send_on_stream`].
     pub fn send_on_stream(&self, key: StreamKey, request: impl FnOnce(u64) -> P::Request) {
         self.inner.io.send_on_stream(key, request);
     }
@@ -464,7 +466,8 @@ impl<P: Protocol, X: Extension<P>> Client<P, X> {
         self.inner.io.close_stream(key);
     }
 
-    /// See [`Config::stream_bytes_max`](machine::Config::stream_bytes_max).
+    /// The buffer limit of a stream. See
+    /// [`Config::stream_bytes_max`](machine::Config::stream_bytes_max).
     pub fn stream_bytes_max(&self) -> usize {
         self.inner.stream_bytes_max
     }
@@ -545,7 +548,7 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap().to_string();
         let mut options = Options {
-            // Longer than a stall of the machine.
+            // The timeout must outlast a stall of the test host.
             timeout: Duration::from_secs(3),
             connect_timeout: Duration::from_secs(60),
             token: Some(Token::generate("web").unwrap()),

@@ -1,4 +1,4 @@
-//! Compares the states of all members.
+//! The divergence check: compares the state hashes of all members at the same log index.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -15,13 +15,14 @@ use super::{AdminError, Cause, Client, Overview};
 
 /// How long to wait for a member that seems to be down: five round trips of 300 ms.
 const RESPONSE_TIMEOUT: Duration = Duration::from_millis(1500);
-/// How long the members may take at first to hash their states. A follower that received a snapshot
-/// instead of the entry has no hash, so another entry is needed then. The time doubles with each.
+/// The initial time that the members get to hash their states, before the client requests new
+/// hashes. A follower that received a snapshot instead of the entry has no hash, so it needs
+/// another entry. The time doubles with each request.
 const HASH_TIME: Duration = Duration::from_secs(3);
-/// The pause between two attempts.
+/// The pause between two polls for hashes, or two attempts to request them.
 const PAUSE: Duration = Duration::from_millis(100);
 
-/// The hashes of the members' states after the same log entry.
+/// The result of a divergence check: the members' state hashes after the same log entry.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Comparison<Id = u64> {
@@ -37,14 +38,14 @@ pub struct Comparison<Id = u64> {
     pub reported: Vec<Problem>,
 }
 
-/// Why the states were not compared.
+/// Why a divergence check could not compare the members' states.
 #[derive(Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum ComparisonError<E: AppError = Never> {
-    /// No member has answered.
+    /// No member has responded.
     #[error("{}", .0.no_answer())]
     NoAnswer(#[doc(hidden)] Overview<E>),
-    /// Only one of several members has answered.
+    /// Only one of several members has responded.
     #[error("only node {0} answered: a comparison needs at least two")]
     OnlyOne(u64),
     /// A member is behind, or needs more time to hash a large state.
@@ -53,7 +54,7 @@ pub enum ComparisonError<E: AppError = Never> {
     /// No leader has confirmed the request to hash the states.
     #[error("the members' data could not be compared: {0}")]
     NotStarted(AdminError<E>),
-    /// The hashes differ, but so do the programs that have computed them.
+    /// The hashes differ, but so do the binaries that have computed them.
     #[error(
         "the members run different versions or types of the state, which cannot be compared until all run the same program"
     )]
@@ -63,14 +64,14 @@ pub enum ComparisonError<E: AppError = Never> {
     NotComparable(String),
 }
 
-/// An error that leaves `main` is printed with `{:?}`, and people need its message.
+/// Prints the `Display` message, because an error that `main` returns is printed with `{:?}`.
 impl<E: AppError> fmt::Debug for ComparisonError<E> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         fmt::Display::fmt(self, f)
     }
 }
 
-/// Converts the ids in a comparison.
+/// Converts the node ids in a divergence report to the type `Id`.
 pub fn with_ids<Id: From<u64>>(compared: Comparison) -> Comparison<Id> {
     let hashes = compared.hashes.into_iter();
     Comparison {
@@ -94,7 +95,7 @@ impl<Id> Comparison<Id> {
         !self.has_equal_states() || !self.reported.is_empty()
     }
 
-    /// Whether all hashes are the same.
+    /// Whether all members that were compared have the same state hash.
     #[must_use]
     pub fn has_equal_states(&self) -> bool {
         let mut hashes = self.hashes.iter().map(|(_, hash)| hash);
@@ -104,8 +105,8 @@ impl<Id> Comparison<Id> {
 }
 
 impl<P: Protocol, X: Extension<P>> Client<P, X> {
-    /// Compares the states of all members that answer. They hash their states after the same log
-    /// entry, which the leader writes for this purpose. Earlier hashes never count.
+    /// Checks for replica divergence among the members that respond. They hash their states after
+    /// the same log entry, which the leader writes for this purpose. Earlier hashes never count.
     ///
     /// # Errors
     /// See [`ComparisonError`].
@@ -113,13 +114,13 @@ impl<P: Protocol, X: Extension<P>> Client<P, X> {
         let deadline = self.deadline();
         let overview = self.overview_before(deadline).await;
 
-        // Without members that answer, waiting for a leader would only hide the reason.
+        // If too few members respond, waiting for a leader would only hide that cause.
         let compared = match check_answers(&overview) {
             Ok(()) => self.compare_new_hashes(deadline).await,
             Err(error) => Err(error),
         };
 
-        // A known difference matters more than a failed attempt to find another one.
+        // Divergence that a member already reports matters more than a failed check.
         let reported: Vec<Problem> = overview.different_data().collect();
         if compared.is_err() && !reported.is_empty() {
             return Ok(Comparison {
@@ -152,14 +153,15 @@ impl<P: Protocol, X: Extension<P>> Client<P, X> {
         // The members apply the entry at different times.
         loop {
             let overview = self.overview_before(deadline).await;
-            // The deadline may have cut off some answers.
+            // The deadline may have cut off some responses.
             if Instant::now() >= deadline {
                 return result;
             }
 
             let is_late = Instant::now() >= ask_again_at;
             match compare(&overview, asked_at)? {
-                // These hashes may end the reported difference, when the members exchange them.
+                // Keep polling: the members may withdraw their report of divergence once they have
+                // exchanged these equal hashes.
                 Some(compared)
                     if compared.has_equal_states() && compared.has_difference() && !is_late =>
                 {
@@ -177,7 +179,8 @@ impl<P: Protocol, X: Extension<P>> Client<P, X> {
         }
     }
 
-    /// Returns the entry after which the members hash their states.
+    /// Asks the leader to append an entry after which the members hash their states. Returns its
+    /// index.
     async fn ask_for_hashes(&self, deadline: Instant) -> Result<u64, ComparisonError<P::Error>> {
         loop {
             let error = match self.until(deadline).admin(Admin::HashState).await {
@@ -194,7 +197,7 @@ impl<P: Protocol, X: Extension<P>> Client<P, X> {
 }
 
 impl<E: AppError> Overview<E> {
-    /// Why members do not compare each other at present, a line each.
+    /// Explains, in one line each, why members are left out of the automatic divergence check.
     pub fn comparison_gaps(&self) -> Vec<String> {
         let mut gaps = Vec::new();
         for status in statuses_to_compare(self) {
@@ -204,7 +207,7 @@ impl<E: AppError> Overview<E> {
             }
             if self
                 .leader()
-                .is_some_and(|it| it.hash_format != status.hash_format)
+                .is_some_and(|leader| leader.hash_format != status.hash_format)
             {
                 gaps.push(format!("node {id} is not compared with the leader, whose program has another version, other types or another build"));
             }
@@ -212,7 +215,7 @@ impl<E: AppError> Overview<E> {
         gaps
     }
 
-    /// The differences that the members have found between each other.
+    /// The replica divergence that the members have detected by themselves.
     pub fn different_data(&self) -> impl Iterator<Item = Problem> {
         statuses_to_compare(self).into_iter().filter_map(|status| {
             let mut problem = status.problem(&ProblemKind::DifferentData)?.clone();
@@ -222,7 +225,7 @@ impl<E: AppError> Overview<E> {
     }
 }
 
-/// Fails unless enough members have answered.
+/// Fails unless enough members have responded for a divergence check.
 fn check_answers<E: AppError>(overview: &Overview<E>) -> Result<(), ComparisonError<E>> {
     let statuses = statuses_to_compare(overview);
     match statuses.as_slice() {
@@ -234,7 +237,7 @@ fn check_answers<E: AppError>(overview: &Overview<E>) -> Result<(), ComparisonEr
 }
 
 /// Compares the members' states after the newest entry for which all of them have a hash. None if
-/// there is no such entry from `asked_at` on.
+/// there is no such entry from `min_index` on.
 fn compare<E: AppError>(
     overview: &Overview<E>,
     asked_at: u64,
@@ -253,7 +256,7 @@ fn compare<E: AppError>(
         .best_informed()
         .into_iter()
         .flat_map(started_members);
-    let missing = members.filter(|member| !statuses.iter().any(|it| is_same(member, it)));
+    let missing = members.filter(|member| !statuses.iter().any(|status| is_same(member, status)));
     let compared = Comparison {
         at,
         hashes,
@@ -272,8 +275,9 @@ fn compare<E: AppError>(
     Ok(Some(compared))
 }
 
-/// The answers of all members. Without a leader, the membership is unknown. Then a node that has
-/// applied no entry is not compared, because it may be waiting to join.
+/// The statuses of the members that take part in the divergence check. Without a leader, the
+/// membership is unknown. Then a node that has applied no entry is not compared, because it may be
+/// waiting to join.
 fn statuses_to_compare<E: AppError>(overview: &Overview<E>) -> Vec<&NodeStatus> {
     let answered = overview.members.iter().filter_map(|member| {
         let status = member.status.as_ref().ok()?;
@@ -290,7 +294,7 @@ fn newest_common(statuses: &[&NodeStatus]) -> Option<(u64, Vec<(u64, u64)>)> {
         found.map(|(_, hash)| *hash)
     };
 
-    // The newest first, because older hashes say less about the present.
+    // Try the newest index first, because older hashes say less about the present.
     let mut indexes = statuses
         .first()?
         .hashes
@@ -314,7 +318,7 @@ mod tests {
     use crate::Member;
     use raft_node_protocol::{MemberStatus, NodeRole};
 
-    /// One of three members. Node 1 leads.
+    /// The status of one of three members, with these state hashes. Node 1 leads.
     fn node(id: u64, hashes: &[(u64, u64)]) -> NodeStatus {
         let mut node = NodeStatus::default();
         node.id = id;
@@ -388,7 +392,7 @@ mod tests {
         let is_equal = |hashes: [u64; 3]| {
             let mut nodes = [1, 2, 3].map(|id| node(id, &[(5, hashes[id as usize - 1])]));
             nodes[2].hash_format = 2;
-            compared(&nodes, 5).map(|it| it.unwrap().is_equal())
+            compared(&nodes, 5).map(|report| report.unwrap().is_equal())
         };
         assert_eq!(is_equal([8, 8, 8]), Ok(true));
         assert_eq!(is_equal([8, 8, 9]), Err(ComparisonError::DifferentVersions));

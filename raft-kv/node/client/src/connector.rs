@@ -17,16 +17,16 @@ use crate::failure::EndpointState;
 use crate::in_process::LocalNode;
 use crate::machine::WAIT_MAX;
 
-/// How often the client asks an address for something before it gives up. A load balancer may choose
-/// a node that is down or cut off.
+/// The number of attempts on one address before the client gives up. A load balancer may choose a
+/// node that is down or partitioned.
 pub(super) const BALANCER_ATTEMPTS: usize = 3;
 
-/// How the client connects.
+/// Opens the client's connections, with its transport, credentials and timeout.
 pub(super) struct Connector<P: Protocol> {
-    /// The time limit for an attempt.
+    /// The timeout of one attempt to connect.
     pub(super) timeout: Duration,
     pub(super) transport: Arc<dyn Transport>,
-    /// What the client says about itself.
+    /// The application data of the handshake, with the client's user and token.
     pub(super) hello: Bytes,
     /// The node that runs in this process, if there is one.
     pub(super) node: Option<Arc<dyn LocalNode<P>>>,
@@ -38,11 +38,11 @@ pub(super) struct Target {
     pub(super) address: String,
     /// The expected cluster id; zeros to accept any.
     pub(super) cluster: [u8; 16],
-    /// A factor for the time limit of an attempt.
+    /// The multiplier for the connect timeout, which grows after attempts that time out.
     pub(super) timeout_factor: u32,
 }
 
-/// An open connection.
+/// A connection that has completed its handshake.
 pub(super) struct Opened {
     pub(super) link: Link,
     pub(super) protocol: ProtocolVersion,
@@ -73,8 +73,8 @@ impl<P: Protocol> Connector<P> {
         }
     }
 
-    /// Connects to a node through the node at `via`. A failure has no reason, because that of the
-    /// direct attempt says more.
+    /// Connects to a node through the node at `via`. A failure returns no error, because the direct
+    /// attempt's error is more informative.
     pub(super) fn forwarded(
         &self,
         target: Target,
@@ -108,7 +108,7 @@ impl<P: Protocol> Connector<P> {
         config.client.frame_bytes_max = wire::CLIENT_FRAME_BYTES_MAX;
         detect_silence(&mut config);
 
-        // With the id, a node of another cluster refuses the connection.
+        // With the cluster id in the handshake, a node of another cluster refuses the connection.
         let identity = ProcessIdentity {
             cluster: target.cluster,
             ..ProcessIdentity::default()
@@ -121,7 +121,8 @@ impl<P: Protocol> Connector<P> {
     }
 }
 
-/// `limit` is the time that the node at `via` has to reach the member.
+/// Makes one attempt to open a forwarded connection. `limit` is the time that the node at `via` has
+/// to reach the member.
 async fn try_forwarding(dial: &Dial, via: &str, limit: Duration) -> Option<Opened> {
     let mut link = dial.connect(via).await.ok()?;
     // A load balancer may have chosen a node of 0.1.0, which cannot forward.
@@ -137,7 +138,7 @@ async fn try_forwarding(dial: &Dial, via: &str, limit: Duration) -> Option<Opene
     })
 }
 
-/// Why a connection could not be opened.
+/// Converts a connect error to the endpoint state that the client reports.
 pub(super) fn endpoint_state<E: AppError>(error: &ConnectError) -> EndpointState<E> {
     let answer = match error {
         ConnectError::Silent { .. } => return EndpointState::Silent,

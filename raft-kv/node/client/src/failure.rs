@@ -11,7 +11,7 @@ use raft_node_protocol::{
 /// For writes, the enclosing error says whether the request may have been applied.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Failure<E: AppError = Never> {
-    /// The reason.
+    /// Why the request has no reply.
     pub cause: Cause<E>,
     /// All known endpoints: those that were given to the client, then those that it discovered.
     pub endpoints: Vec<EndpointReport<E>>,
@@ -35,14 +35,14 @@ pub enum Cause<E: AppError = Never> {
     #[error("no node accepts this client")]
     Refusing,
     /// Another cluster runs at the endpoints now. Probably the old one was restored from a backup.
-    /// This client cannot use it, because all that it has seen is from the old one: create another
-    /// client, and read again.
+    /// This client cannot use it, because its sessions and revisions belong to the old cluster:
+    /// create another client, and read again.
     #[error("another cluster runs at the endpoints now")]
     OtherCluster,
     /// This client has too many open requests. The request was not sent.
     #[error("too many requests are waiting in this client; wait until some have finished")]
     Busy,
-    /// A node refused the request. A retry does not help.
+    /// A node rejected the request. A retry does not help.
     #[error("{0}")]
     Refused(RequestError<E>),
     /// The session ended while the outcome of the request was unknown.
@@ -51,7 +51,7 @@ pub enum Cause<E: AppError = Never> {
     /// The request was applied, but the cluster no longer has the reply, because it was too large.
     #[error("it was applied, but its result was lost and the cluster no longer has it")]
     Forgotten,
-    /// The request was for one endpoint, which could not be reached or did not answer.
+    /// The request was for one endpoint, which could not be reached or did not respond.
     #[error("{0}")]
     Endpoint(EndpointState<E>),
     /// The reply does not match the request.
@@ -67,37 +67,38 @@ pub enum Cause<E: AppError = Never> {
 pub struct EndpointReport<E: AppError = Never> {
     /// The address of the endpoint.
     pub address: String,
-    /// Its last answer.
+    /// The last known state of the endpoint.
     pub state: EndpointState<E>,
 }
 
-/// The last answer of an endpoint.
+/// The last known state of an endpoint, from its last response or connection attempt.
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub enum EndpointState<E: AppError = Never> {
-    /// The client has not contacted it.
+    /// The client has not contacted the endpoint.
     NotAsked,
-    /// The client is connecting to it.
+    /// The client is connecting to the endpoint.
     Connecting,
     /// No connection could be opened. Contains the reason.
     Unreachable(String),
     /// No connection could be opened, because only one side uses TLS, or because of a certificate.
     /// Contains the reason.
     TlsMismatch(String),
-    /// It refused the connection, because this client has no certificate and no valid token.
+    /// The node refused the connection, because this client has no certificate and no valid token.
     /// Contains the reason.
     Unidentified(String),
     /// The connection was lost. Contains the reason.
     Lost(String),
-    /// It accepted a connection, but does not answer. The process may be suspended or overloaded.
+    /// The node accepted a connection, but does not respond. The process may be suspended or
+    /// overloaded.
     Silent,
-    /// It is not the leader. Contains the leader, if it knows one.
+    /// The node is not the leader. Contains the leader, if the node knows one.
     Follows(Option<LeaderHint>),
-    /// It is the leader.
+    /// The node is the leader.
     Leads,
-    /// It returned an error.
+    /// The node returned an error.
     Error(RequestError<E>),
-    /// It belongs to another cluster than the first endpoint that answered.
+    /// The node belongs to another cluster than the first endpoint that responded.
     OtherCluster,
 }
 
@@ -125,12 +126,13 @@ impl<E: AppError> From<&NodeStatus> for EndpointState<E> {
     }
 }
 
-/// All problems of a node without a cluster, as one. The first says what the node waits for.
+/// Merges the problems of a node that has no cluster yet into one. The first of them says what the
+/// node waits for.
 fn why_not_formed(mut status: NodeStatus) -> Problem {
     let mut kind = ProblemKind::default();
     if let Some(first) = status.problems.first_mut() {
         kind = first.kind.clone();
-        // As with any refusal, the caller adds the advice for this kind.
+        // As with any rejection, the caller adds the advice for this kind.
         first.advice = None;
     }
     kind.with_text(status.problems_text())

@@ -1,5 +1,5 @@
-//! Whether a cluster works and what is wrong with its members, in words: `raft-cli` and the status
-//! page of the nodes use the same ones.
+//! Diagnoses the health of a cluster and the problems of its members. `raft-cli` and the web UI
+//! show the same texts.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,16 +12,16 @@ use super::failure::EndpointState;
 use super::info::{MemberInfo, MemberKind, member_info};
 use super::status::{Member, Overview, are_rival_leaders, is_same};
 
-/// Whether a cluster works, as its members have answered.
+/// The health of a cluster, derived from the statuses of its members.
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
 #[non_exhaustive]
 pub struct Health {
-    /// The node that leads.
+    /// The id of the leader, if one has responded.
     pub leader: Option<u64>,
-    /// How many voters there are; 0 if none of the nodes that answered belongs to a cluster.
+    /// The number of voters; 0 if none of the nodes that responded belongs to a cluster.
     pub voters: usize,
-    /// How many voters answer the leader, itself included. Without a leader: how many answered the
-    /// client.
+    /// The number of voters that respond to the leader, itself included. Without a leader, the
+    /// number that responded to the client.
     pub reached: usize,
     /// Why the cluster does not work. Empty if it does.
     pub failures: Vec<String>,
@@ -34,13 +34,13 @@ impl Health {
         self.failures.is_empty()
     }
 
-    /// Notes that a linearizable read failed.
+    /// Adds a failed linearizable read to the failures.
     pub fn read_failed(&mut self, why: impl std::fmt::Display) {
         self.failures
             .push(format!("a linearizable read failed: {why}"));
     }
 
-    /// One line: who leads and how many voters answer, or why the cluster does not work.
+    /// A one-line summary: who leads and how many voters respond, or why the cluster does not work.
     #[must_use]
     pub fn summary(&self) -> String {
         let Self {
@@ -59,8 +59,8 @@ impl Health {
 }
 
 impl<E: AppError> Overview<E> {
-    /// Whether the cluster works. Only a linearizable read can show that it really does: a caller
-    /// that needs to know tries one as well.
+    /// Derives the health of the cluster from the statuses. Only a linearizable read proves that
+    /// the cluster works, so a caller that needs certainty also tries one.
     pub fn health(&self) -> Health {
         let forming: Vec<String> = self
             .forming()
@@ -106,16 +106,18 @@ impl<E: AppError> Overview<E> {
         }
     }
 
-    /// Says that the nodes belong to two clusters, or that two of them lead independently. Then
-    /// clients with the same endpoints may see different data.
+    /// Describes a split brain, if there is one: the nodes belong to two clusters, or two of them
+    /// lead independently. Then clients with the same endpoints may see different data.
     pub fn split_brain(&self) -> Option<String> {
-        let evidence = self.two_clusters().or_else(|| self.two_leaders())?;
+        let evidence = self
+            .describe_two_clusters()
+            .or_else(|| self.describe_two_leaders())?;
         Some(format!("split brain: {evidence}"))
     }
 
-    /// The client stays with the cluster that has answered first, which may be the outdated one. So
-    /// the text takes no side.
-    fn two_clusters(&self) -> Option<String> {
+    /// Names the addresses of two clusters, if both respond. The text takes no side, because the
+    /// client stays with the cluster that responded first, which may be the outdated one.
+    fn describe_two_clusters(&self) -> Option<String> {
         let mut first = Vec::new();
         let mut others = Vec::new();
         for member in &self.members {
@@ -137,7 +139,7 @@ impl<E: AppError> Overview<E> {
     }
 
     /// Names two rival leaders with their addresses, because a copy has the id of its original.
-    fn two_leaders(&self) -> Option<String> {
+    fn describe_two_leaders(&self) -> Option<String> {
         for (position, first) in self.members.iter().enumerate() {
             for second in self.members.iter().skip(position + 1) {
                 if let (Ok(a), Ok(b)) = (&first.status, &second.status)
@@ -153,7 +155,8 @@ impl<E: AppError> Overview<E> {
         None
     }
 
-    /// Says that writes are refused, if the leader's store is full or an admin has raised an alarm.
+    /// Describes why writes are rejected, if the leader's store is full or an admin has raised an
+    /// alarm.
     fn alarms(&self) -> Option<String> {
         let leader = self.leader()?;
         let raised = leader.alarms.iter().map(|alarm| alarm.kind).max();
@@ -172,8 +175,8 @@ impl<E: AppError> Overview<E> {
         Some(full.to_string())
     }
 
-    /// Says if the `reached` voters are a quorum only with those whose disks hang. Such voters still
-    /// confirm reads, so a read would not show that writes may wait.
+    /// Describes the failure if the `reached` voters form a quorum only with voters whose disks
+    /// hang. Such voters still confirm reads, so a read would not show that writes may wait.
     fn hanging_disks(&self, voters: usize, reached: usize) -> Option<String> {
         let members = &self.best_informed()?.members;
         let hangs = |id: u64| {
@@ -195,16 +198,19 @@ impl<E: AppError> Overview<E> {
         ))
     }
 
-    /// Says that writes are refused, if the disk of the leader or of a majority is full.
+    /// Describes why writes are rejected, if the disk of the leader or of a majority is full.
     fn full_disks(&self) -> Option<String> {
-        let members = self.best_informed()?.members.iter();
+        let members = &self.best_informed()?.members;
         // A commit does not need the learners.
-        let voters: BTreeSet<u64> = members.filter(|m| m.voter).map(|m| m.id).collect();
-        let full = self.answered().filter(|status| status.has_full_disk());
-        let full: BTreeSet<u64> = full.map(|status| status.id).collect();
-        let full: Vec<u64> = voters.intersection(&full).copied().collect();
+        let voters: BTreeSet<u64> = members.iter().filter(|m| m.voter).map(|m| m.id).collect();
+        let full_nodes: BTreeSet<u64> = self
+            .answered()
+            .filter(|status| status.has_full_disk())
+            .map(|status| status.id)
+            .collect();
+        let full: Vec<u64> = voters.intersection(&full_nodes).copied().collect();
 
-        // With a full disk, a leader refuses all writes, even if the others have space.
+        // With a full disk, a leader rejects all writes, even if the others have space.
         let leads = self
             .leader()
             .is_some_and(|leader| full.contains(&leader.id));
@@ -221,13 +227,13 @@ impl<E: AppError> Overview<E> {
         ))
     }
 
-    /// What is wrong with each member. A healthy member answers, follows the leader, and has
-    /// applied all entries up to `committed`. Under load, some entries are always on their way, so
-    /// this should be the leader's commit index of a moment ago.
+    /// Lists the first problem of each unhealthy member. A healthy member responds, follows the
+    /// leader, and has applied all entries up to `committed`. Under load, some entries are always
+    /// on their way, so this should be the leader's commit index of a moment ago.
     pub fn member_problems(&self, committed: u64) -> Vec<Problem> {
-        let members = self.best_informed().map(|status| &status.members);
-        let members = members.into_iter().flatten();
-        members
+        self.best_informed()
+            .into_iter()
+            .flat_map(|status| &status.members)
             .filter_map(|member| self.member_problem(member, committed))
             .collect()
     }
@@ -244,7 +250,7 @@ impl<E: AppError> Overview<E> {
         let leader = self.leader();
         let answers: Vec<&NodeStatus> = self.answered().filter(|status| status.id == id).collect();
         let itself = answers.iter().find(|status| is_same(member, status));
-        // If the leader hears the member, another node has answered with its id.
+        // If the leader hears the member, another node has responded with its id.
         let runs = leader.is_some_and(|leader| leader.hears(member));
         if answers.is_empty() || (itself.is_none() && runs) {
             let row = self.members.iter().find(|row| row.id == Some(id));
@@ -254,7 +260,7 @@ impl<E: AppError> Overview<E> {
                     address: address(),
                     tls: self.uses_tls(),
                 },
-                // The process runs.
+                // The connection did not fail outright, so the process is probably running.
                 _ => ProblemKind::MemberUnwell { address: address() },
             };
             return Some(kind.with_text(format!("node {id} does not answer")));
@@ -281,8 +287,8 @@ impl<E: AppError> Overview<E> {
         if !leader.hears(member) {
             return unwell(format!("node {id}: {}", member.silence()));
         }
-        // Otherwise, people might notice these only when the old certificate expires, or when the
-        // log has filled the disk.
+        // Report unused certificates and disk faults now. Operators might otherwise notice them
+        // only when the old certificate expires, or when the log has filled the disk.
         let unused = status.problem(&ProblemKind::CertificatesUnused);
         if let Some(problem) = unused.or(status.disk_faults().next()) {
             return unwell(format!("node {id}: {problem}"));
@@ -304,7 +310,7 @@ impl<E: AppError> Overview<E> {
         })
     }
 
-    /// Says that the node of a member has not started yet.
+    /// Builds the problem for a member whose node has not started yet.
     pub fn unstarted(&self, member: &MemberInfo<u64>) -> Problem {
         let promotable = member.kind == MemberKind::Promotable;
         let kind = ProblemKind::MemberUnstarted {
@@ -336,18 +342,21 @@ impl<E: AppError> Overview<E> {
         })
     }
 
-    /// Says that no member answered, and why.
+    /// Builds the error message that no member responded, with the reason for each.
     pub fn no_answer(&self) -> String {
-        let answers = self.members.iter().map(|member| {
-            let problems = Problem::join(&self.problems(member));
-            format!("{}: {problems}", member.address)
-        });
-        let answers: Vec<String> = answers.collect();
-        format!("no member answered ({})", answers.join("; "))
+        let reasons: Vec<String> = self
+            .members
+            .iter()
+            .map(|member| {
+                let problems = Problem::join(&self.problems(member));
+                format!("{}: {problems}", member.address)
+            })
+            .collect();
+        format!("no member answered ({})", reasons.join("; "))
     }
 
-    /// Says that no leader was found. The other nodes may know of one that does not answer this
-    /// client.
+    /// Builds the error message that no leader was found. The other nodes may know of a leader that
+    /// does not respond to this client.
     pub fn no_leader(&self) -> String {
         // An older node may remember a leader that is gone.
         let newest = self.answered().max_by_key(|status| status.term);
@@ -361,27 +370,31 @@ impl<E: AppError> Overview<E> {
         }
     }
 
-    /// Whether a node waits for voters, and another one runs, so that its wait will end.
+    /// Whether a restarted node's survey delays the election, and will time out because another
+    /// node is running.
     fn is_held_up_by_survey(&self) -> bool {
         let mut problems = self.answered().flat_map(|status| &status.problems);
-        self.answered().count() > 1 && problems.any(|it| it.kind == ProblemKind::AwaitsVoters)
+        self.answered().count() > 1
+            && problems.any(|problem| problem.kind == ProblemKind::AwaitsVoters)
     }
 
-    /// What is wrong with a member: what the leader and this client see of it, then what it says
-    /// itself.
+    /// Lists the problems of a member: first those that the leader and this client observe, then
+    /// those that the member reports itself.
     pub fn problems(&self, member: &Member<E>) -> Vec<Problem> {
         if let Some(seen) = member.seen.as_ref().filter(|seen| seen.is_unstarted()) {
             return vec![self.unstarted(&member_info(seen))];
         }
 
         let known = self.leader().and_then(|leader| {
-            let mut known = leader.members.iter();
-            let known = known.find(|known| Some(known.id) == member.id)?;
-            Some((leader.hears(known), known.silence()))
+            let listed = leader
+                .members
+                .iter()
+                .find(|listed| Some(listed.id) == member.id)?;
+            Some((leader.hears(listed), listed.silence()))
         });
         let status = match &member.status {
-            // Without an answer, it matters whether the leader hears the member: it tells a broken
-            // member from a broken network here.
+            // Without a response, report whether the leader hears the member. That distinguishes a
+            // broken member from a broken network at the client.
             Err(answer) => {
                 return vec![Problem::other(match known {
                     Some((true, _)) => format!("{answer}; but it answers the leader"),
@@ -400,13 +413,13 @@ impl<E: AppError> Overview<E> {
         };
         let mut problems = status.problems.clone();
         match (self.is_member(member), known) {
-            // What such a node says itself is more precise.
+            // If a non-member reports problems itself, those are more precise.
             (Some(false), _) if problems.is_empty() => {
                 let text = "not a member of the cluster; stop this node, or add it";
                 problems.push(ProblemKind::NotAMember.with_text(text));
             }
             (Some(true), Some((false, silence))) => {
-                // First, because it can be the cause of the others.
+                // List the silence first, because it can be the cause of the other problems.
                 problems.insert(
                     0,
                     Problem::other(format!("it answers clients, but {silence}")),
@@ -419,12 +432,16 @@ impl<E: AppError> Overview<E> {
 
     /// The [problems](Self::problems) of a member on one line, with advice.
     pub fn problems_text(&self, member: &Member<E>, advisor: Advisor) -> String {
-        let problems = self.problems(member).into_iter();
-        let problems: Vec<Problem> = problems.map(|problem| advisor.advise(problem)).collect();
+        let problems: Vec<Problem> = self
+            .problems(member)
+            .into_iter()
+            .map(|problem| advisor.advise(problem))
+            .collect();
         Problem::join(&problems)
     }
 
-    /// Everything that is wrong, a line each: each problem once, with the nodes that have it.
+    /// Lists all problems and notes for operators, one per line. Each problem appears once, with
+    /// the nodes that have it.
     pub fn notes(&self, advisor: Advisor) -> Vec<String> {
         // A list and not a map, to keep the order of the members.
         let mut problems: Vec<(Vec<&Member<E>>, String)> = Vec::new();
@@ -451,8 +468,7 @@ impl<E: AppError> Overview<E> {
             }
         });
 
-        let access = self.leader().and_then(|leader| leader.access);
-        let access = match access {
+        let access = match self.leader().and_then(|leader| leader.access) {
             Some(AccessMode::Open) => Some(
                 "authentication is disabled (access is open): any certificate or token has full access",
             ),
@@ -461,7 +477,6 @@ impl<E: AppError> Overview<E> {
             }
             _ => None,
         };
-        let access = access.map(str::to_owned);
 
         let of_cluster = self.replacements();
         lines
@@ -469,12 +484,13 @@ impl<E: AppError> Overview<E> {
             .chain(of_cluster.map(|problem| advisor.advise(problem).to_string()))
             .chain(held_back)
             .chain(self.mixed_releases())
-            .chain(access)
+            .chain(access.map(str::to_owned))
             .collect()
     }
 
-    /// Names the release of each member, if they differ. Those of the store compute the same in
-    /// each cluster version, but those of a program may have different engines.
+    /// Names the release of each member, if they differ. The store is exempt: its releases compute
+    /// the same results in each cluster version, while an application's releases may have different
+    /// engines.
     fn mixed_releases(&self) -> Option<String> {
         let mut releases: BTreeMap<&str, Vec<&Member<E>>> = BTreeMap::new();
         for member in &self.members {
@@ -488,14 +504,15 @@ impl<E: AppError> Overview<E> {
             return None;
         }
 
-        let each = releases
+        let listing = releases
             .iter()
-            .map(|(release, members)| format!("{release} on {}", names(members)));
-        let each = each.collect::<Vec<_>>().join("; ");
-        Some(format!("the members run different releases: {each}"))
+            .map(|(release, members)| format!("{release} on {}", names(members)))
+            .collect::<Vec<_>>()
+            .join("; ");
+        Some(format!("the members run different releases: {listing}"))
     }
 
-    /// Says whether replacements by standbys are paused, and why silent voters are not replaced
+    /// Reports whether replacements by standbys are paused, and why silent voters are not replaced
     /// yet, a line each.
     pub fn replacements(&self) -> impl Iterator<Item = Problem> {
         let leader = self.leader().into_iter();
@@ -516,7 +533,7 @@ impl<E: AppError> Overview<E> {
                 .iter()
                 .filter(|m| self.is_member(m) == Some(true))
         };
-        // A member that does not answer may have any release.
+        // A member that does not respond may have any release.
         let supported = |member: &Member<E>| Some(member.status.as_ref().ok()?.cluster_version_max);
         let newest = members().filter_map(supported).max()?;
 
@@ -548,7 +565,7 @@ mod tests {
 
     type Overview = super::Overview;
 
-    /// Node 1 of three leads, and all of them answer.
+    /// An overview of three members that all respond. Node 1 leads.
     fn healthy() -> Overview {
         let members: Vec<MemberStatus> = (1..=3)
             .map(|id| {
@@ -667,7 +684,7 @@ mod tests {
             "node 3 does not answer",
             unwell,
         );
-        // It runs, although it does not accept this client.
+        // The node runs, although it does not accept this client.
         case(
             |all| all.members[2].status = Err(EndpointState::TlsMismatch("TLS only".into())),
             "node 3 does not answer",

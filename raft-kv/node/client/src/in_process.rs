@@ -5,10 +5,10 @@ use async_trait::async_trait;
 use raft_node_protocol::{Protocol, Request, Response};
 use tokio::sync::mpsc;
 
-/// Takes responses, each with the id of its request.
+/// The callback that delivers responses to the client, each with the id of its request.
 pub type Respond<P> = dyn Fn(Vec<(u64, Response<P>)>) + Send + Sync;
 
-/// A node that runs in this process. It knows for whom the client acts.
+/// A node that runs in this process. The node already knows the user of the client.
 #[async_trait]
 pub trait LocalNode<P: Protocol>: Send + Sync {
     /// The id of the node's cluster, if this is an address of the node. It is zeros if the node

@@ -1,7 +1,7 @@
-//! The status of nodes and clusters, as programs get it.
+//! The public types in which applications get the status of nodes and clusters.
 //!
 //! The messages of the protocol have more details, which raft-cli shows. These types are separate,
-//! so that a change of a message breaks no program.
+//! so that a change of a message breaks no application.
 //!
 //! `Id` is the type of a node's id: `NodeId` in raft-node, and `u64` in the store's client, which
 //! does not depend on raft-core.
@@ -120,7 +120,7 @@ pub struct ClusterInfo<Id> {
     /// The reasons why the cluster does not serve requests, or why its members disagree. Empty if
     /// the cluster serves requests and its members agree.
     pub failures: Vec<String>,
-    /// Everything that an operator should know, also while the cluster works.
+    /// Warnings and notes for operators, which can also exist while the cluster works.
     pub notes: Vec<String>,
 }
 
@@ -131,14 +131,14 @@ impl<Id> NodeInfo<Id> {
         self.role == NodeRole::Leader
     }
 
-    /// All problems on one line, for people. Empty if there are none.
+    /// All problems as one line of readable text. Empty if there are none.
     #[must_use]
     pub fn problems_text(&self) -> String {
         Problem::join(&self.problems)
     }
 }
 
-/// Converts the answer of a node.
+/// Converts a node's status message to the public [`NodeInfo`].
 pub fn node_info<Id: From<u64>>(status: &NodeStatus) -> NodeInfo<Id> {
     let time = |seconds| SystemTime::UNIX_EPOCH.checked_add(Duration::from_secs(seconds));
 
@@ -168,7 +168,7 @@ pub fn node_info<Id: From<u64>>(status: &NodeStatus) -> NodeInfo<Id> {
     }
 }
 
-/// Converts the members in an answer.
+/// Converts the members in a reply to the public [`MemberInfo`].
 pub fn member_infos<Id: From<u64>>(members: &[MemberStatus]) -> Vec<MemberInfo<Id>> {
     members.iter().map(member_info).collect()
 }
@@ -198,7 +198,7 @@ fn kind_of(member: &MemberStatus) -> MemberKind {
 }
 
 impl<E: AppError> Overview<E> {
-    /// Converts the answers of all nodes.
+    /// Converts the overview to the public [`ClusterInfo`].
     pub fn info<Id: From<u64> + Ord>(&self) -> ClusterInfo<Id> {
         let mut nodes = BTreeMap::new();
         let mut unreachable = Vec::new();

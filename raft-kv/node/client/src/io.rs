@@ -1,4 +1,4 @@
-//! Connects a [`Machine`] to sockets, the clock and the callers.
+//! The client's I/O layer: connects a [`Machine`] to sockets, the clock and the callers.
 //!
 //! Callers, connection tasks and a timer task lock the machine, call one of its inputs, and carry
 //! out its outputs. So a request needs no task between its caller and the connection.
@@ -28,20 +28,21 @@ use super::machine::{
     Time,
 };
 
-/// The most responses that are passed to the machine at once. Their callers can then send the next
-/// requests before the rest is processed, so the node stays busy and the lock is free often.
+/// The maximum number of responses that are passed to the machine at once. Their callers can then
+/// send the next requests before the rest is processed, so the node stays busy and the lock is free
+/// often.
 const RESPONSES_MAX: usize = 32;
-/// Limit on the factor for the time of an attempt to connect.
+/// The maximum multiplier for the connect timeout.
 const TIMEOUT_FACTOR_MAX: u32 = 8;
 /// How long a direct attempt to connect runs alone, before one through another node begins.
 const HEAD_START: Duration = Duration::from_millis(100);
 
-/// A machine with its connections. They close when it is dropped.
+/// The I/O layer: a request machine with its connections, which close when the layer is dropped.
 pub(super) struct ClientIo<P: Protocol, X: Extension<P>> {
     state: Mutex<IoState<P, X>>,
     start: Instant,
     connector: Connector<P>,
-    /// The runtime for its tasks. Callers may be in another one.
+    /// The tokio runtime for the connection tasks. Callers may run in another runtime.
     runtime: Handle,
     /// Wakes the timer task before its deadline.
     wake_timer: Arc<Notify>,
@@ -57,7 +58,7 @@ struct IoState<P: Protocol, X: Extension<P>> {
     ended: Vec<(oneshot::Sender<End<P>>, End<P>)>,
     /// When the timer task wakes up next, if it does.
     timer_at: Option<Time>,
-    /// Factors for the time that an attempt to connect may take, for the addresses that need more.
+    /// The multipliers for the connect timeout, for addresses at which an attempt has timed out.
     timeout_factors: HashMap<String, u32>,
     /// Whether all requests fail: after an abort, the end of the runtime, or a panic.
     closed: bool,
@@ -66,10 +67,12 @@ struct IoState<P: Protocol, X: Extension<P>> {
 /// A connection that is open or being opened. Dropping it closes the connection.
 struct Connection<P: Protocol> {
     target: Target,
-    /// None until the connection is open.
+    /// The sender for requests. None until the connection is open.
     requests: Option<Requests<P>>,
-    /// The attempts that have not failed. The first to succeed goes on to receive the responses.
+    /// The task of the direct attempt to connect, unless it has failed or lost the race. The first
+    /// attempt to succeed goes on to receive the responses.
     direct: Option<Task>,
+    /// Like `direct_task`, for the attempt through another node.
     forwarded: Option<Task>,
     /// Why the direct attempt has failed.
     error: Option<ConnectError>,
@@ -77,10 +80,10 @@ struct Connection<P: Protocol> {
     direct_failed: Arc<Notify>,
 }
 
-/// A task that ends when this is dropped.
+/// The handle of a task, which aborts the task when it is dropped.
 struct Task(AbortHandle);
 
-/// Where the requests of an open connection go.
+/// Sends the requests of an open connection, to a socket or to the node in this process.
 enum Requests<P: Protocol> {
     Socket(Sender, wire::ProtocolVersion),
     Process(mpsc::UnboundedSender<(u64, Request<P>)>),
@@ -111,11 +114,11 @@ impl<P: Protocol> Requests<P> {
         })
     }
 
-    /// The requests that are certainly not sent, after the connection has ended.
+    /// The ids of the requests that were certainly not sent, once the connection has ended.
     fn unsent(&self) -> Vec<u64> {
         match self {
             Self::Socket(sender, _) => sender.unsent(),
-            // The node may have taken all of them.
+            // The node may have received every request.
             Self::Process(_) => Vec::new(),
         }
     }
@@ -143,7 +146,7 @@ impl<P: Protocol, X: Extension<P>> ClientIo<P, X> {
     /// # Panics
     /// Outside a tokio runtime.
     pub(super) fn start(machine: Machine<P, X>, connector: Connector<P>) -> Arc<ClientIo<P, X>> {
-        // Its tasks hold it weakly, so that it ends with the last client.
+        // Tasks hold only weak references, so that the I/O layer ends with the last client.
         let io = Arc::new_cyclic(|this| ClientIo {
             state: Mutex::new(IoState {
                 machine,
@@ -178,13 +181,14 @@ impl<P: Protocol, X: Extension<P>> ClientIo<P, X> {
         let deadline = deadline.saturating_duration_since(self.start);
         self.update(|state, now| {
             let key = submit(&mut state.machine, now, deadline);
-            // Inserted before the outputs are carried out, because the request may end at once.
+            // Insert the sender before the outputs are carried out, because the request may end at
+            // once.
             state.replies.insert(key, reply);
             end
         })
     }
 
-    /// See [`Machine::open_stream`].
+    /// Opens a stream, with a channel for its messages. See [`Machine::open_stream`].
     pub(super) fn open_stream(&self, cursor: X::Stream) -> Result<OpenedStream<P, X>, Closed> {
         let (messages, receiver) = futures_channel::mpsc::unbounded();
         self.update(|state, now| {
@@ -194,12 +198,12 @@ impl<P: Protocol, X: Extension<P>> ClientIo<P, X> {
         })
     }
 
-    /// See [`Machine::addresses`].
+    /// All known addresses, in the order of [`Machine::addresses`].
     pub(super) fn addresses(&self) -> Result<Vec<String>, Closed> {
         self.update(|state, _| state.machine.addresses())
     }
 
-    /// See [`Machine::reason_to_stop`].
+    /// Like [`Machine::permanent_failure`], but also reports that the client is closed.
     pub(super) fn reason_to_stop(&self) -> Option<Cause<P::Error>> {
         let state = self.state();
         if state.closed {
@@ -208,22 +212,22 @@ impl<P: Protocol, X: Extension<P>> ClientIo<P, X> {
         state.machine.reason_to_stop()
     }
 
-    /// See [`Machine::is_unidentified`].
+    /// Whether the client has no connection, because the nodes reject its credentials.
     pub(super) fn is_unidentified(&self) -> bool {
         self.state().machine.is_unidentified()
     }
 
-    /// See [`Machine::timed_out`].
+    /// Builds a [`Cause::Deadline`] failure with the state of all endpoints.
     pub(super) fn timed_out(&self) -> Failure<P::Error> {
         self.state().machine.timed_out()
     }
 
-    /// Reports that the caller has taken this many bytes of a stream.
+    /// Reports that the caller has consumed this many bytes of a stream.
     pub(super) fn taken(&self, key: StreamKey, bytes: usize) {
         let _ = self.update(|state, now| state.machine.taken(now, key, bytes));
     }
 
-    /// See [`Machine::send_on_stream`].
+    /// Sends a request to the node that serves a stream. See [`Machine::send_on_stream`].
     pub(super) fn send_on_stream(&self, key: StreamKey, request: impl FnOnce(u64) -> P::Request) {
         let _ = self.update(|state, now| state.machine.send_on_stream(now, key, request));
     }
@@ -279,7 +283,7 @@ impl<P: Protocol, X: Extension<P>> ClientIo<P, X> {
         Ok(result)
     }
 
-    /// Tells the machine the time. Returns the time of the next call.
+    /// Advances the machine's clock. Returns when the next tick is due.
     fn tick(&self) -> Option<Instant> {
         self.update(|state, now| state.machine.tick(now)).ok()?;
         let mut state = self.state();
@@ -390,7 +394,7 @@ impl<P: Protocol, X: Extension<P>> ClientIo<P, X> {
     fn on_frames(&self, connection: ConnectionId, frames: impl Iterator<Item = Frame>) -> bool {
         let mut responses = Vec::with_capacity(RESPONSES_MAX);
         let mut wrong = None;
-        // Decoded before the state is locked, so that callers do not wait for it.
+        // Decode before locking the state, so that callers do not wait for the decoding.
         for frame in frames {
             match response(frame) {
                 Ok(response) => responses.push(response),
@@ -407,7 +411,7 @@ impl<P: Protocol, X: Extension<P>> ClientIo<P, X> {
                     .machine
                     .received(now, connection, request_id, response);
             }
-            // After the others, because the responses before the wrong one are valid.
+            // Close the connection last, because the responses before the invalid frame are valid.
             if let Some(reason) = &wrong {
                 state.give_up(now, connection, reason);
             }
@@ -434,7 +438,7 @@ impl<P: Protocol, X: Extension<P>> IoState<P, X> {
         }
     }
 
-    /// Handles an attempt that has succeeded. Returns whether its connection is used.
+    /// Handles a successful attempt to connect. Returns whether its connection is used.
     fn on_up(
         &mut self,
         now: Time,
@@ -445,7 +449,7 @@ impl<P: Protocol, X: Extension<P>> IoState<P, X> {
     ) -> bool {
         // The machine may have given up meanwhile, or the other attempt may have been faster.
         let connecting = self.connections.get_mut(&connection);
-        let Some(open) = connecting.filter(|it| it.requests.is_none()) else {
+        let Some(open) = connecting.filter(|pending| pending.requests.is_none()) else {
             return false;
         };
 
@@ -477,7 +481,8 @@ impl<P: Protocol, X: Extension<P>> IoState<P, X> {
                 ..
             } = connecting.target.clone();
             let known = self.machine.addresses();
-            self.timeout_factors.retain(|it, _| known.contains(it));
+            self.timeout_factors
+                .retain(|address, _| known.contains(address));
             let longer = (2 * timeout_factor).min(TIMEOUT_FACTOR_MAX);
             self.timeout_factors.insert(address, longer);
         }
@@ -508,8 +513,8 @@ impl<P: Protocol, X: Extension<P>> IoState<P, X> {
         }
     }
 
-    /// Closes a connection after an error in its content. Queued requests are still sent, so they
-    /// may be applied.
+    /// Closes a connection after it has delivered an invalid frame. Queued requests are still sent,
+    /// so they may be applied.
     fn give_up(&mut self, now: Time, connection: ConnectionId, reason: &str) {
         if self.connections.remove(&connection).is_some() {
             self.machine.disconnected(now, connection, reason);
@@ -637,7 +642,7 @@ fn response<P: Protocol>(frame: Frame) -> Result<(u64, Response<P>), String> {
     Ok((frame.request_id, response))
 }
 
-/// Tells the machine the time, until the I/O layer is dropped.
+/// The timer task: ticks the machine at its deadlines, until the I/O layer is dropped.
 async fn run_timer<P: Protocol, X: Extension<P>>(io: CloseAtEnd<P, X>, wake_timer: Arc<Notify>) {
     loop {
         // The I/O layer is released before the wait, so this task does not keep it alive.
@@ -645,7 +650,7 @@ async fn run_timer<P: Protocol, X: Extension<P>>(io: CloseAtEnd<P, X>, wake_time
             return;
         };
 
-        // Whatever comes first, `tick` finds out what is due.
+        // After either event, `tick` works out what is due.
         tokio::select! {
             () = wake(deadline) => {}
             () = wake_timer.notified() => {}
@@ -686,7 +691,7 @@ mod tests {
 
     type Machine = machine::Machine<Opaque>;
 
-    /// A leader that only counts.
+    /// A fake leader that only counts applied writes and open connections.
     #[derive(Default)]
     struct Leader {
         applied: AtomicU64,
@@ -694,7 +699,7 @@ mod tests {
     }
 
     impl Leader {
-        /// Returns the leader and its address.
+        /// Starts the fake leader on a free port. Returns it and its address.
         async fn start() -> (Arc<Leader>, String) {
             let local = || Local::new(wire::PROTOCOL, ProcessIdentity::default());
             let bound = Listener::bind(
@@ -775,8 +780,8 @@ mod tests {
         let machine = Machine::new(machine::Config::default(), [address], 1);
         let io = ClientIo::start(machine, plain());
         let later = Duration::from_secs(60);
-        let first = io.request(write("first"), io.start + later);
-        let first = first.ok().unwrap().await;
+        let receiver = io.request(write("first"), io.start + later).ok().unwrap();
+        let first = receiver.await;
         assert!(matches!(first, Ok(End::Replied { .. })));
 
         let _second = io.request(write("second"), io.start + later);
@@ -793,7 +798,7 @@ mod tests {
             io.carry_out(&mut state, later);
             assert!(matches!(state.ended.pop(), Some((_, End::Unknown(_)))));
         }
-        // The second write is applied.
+        // Wait until the leader has applied the second write.
         while leader.applied.load(Ordering::Relaxed) < 2 {
             sleep(Duration::from_millis(2)).await;
         }
@@ -833,7 +838,6 @@ mod tests {
         assert!(open.await.is_err());
     }
 
-    /// Dropping the last client closes its connections.
     #[tokio::test]
     async fn dropping_the_driver_closes_its_connections() {
         let (leader, address) = Leader::start().await;

@@ -1,17 +1,19 @@
-//! Finds the leader of any cluster, and repeats requests safely.
+//! A client for any Raft state machine, which discovers the leader and retries requests safely.
 //!
-//! This crate is internal, and has no stable API. Programs use `raft-node` or `raft-kv-client`.
+//! This crate is internal, and has no stable API. Applications use `raft-node` or `raft-kv-client`.
 //!
 //! - [`Client`] is the interface for async code. `io` connects it to the sockets.
-//! - [`machine`] makes all decisions, without sockets or a clock, so the simulator can run it too.
-//! - [`Overview`] merges the status of all nodes, and says in words what is wrong.
+//! - [`machine`] is the sans-I/O core. It uses no sockets or clock, so the simulator can run it
+//!   too.
+//! - [`Overview`] merges the status of all nodes, and describes their problems.
 //!
 //! # Guarantees
 //!
-//! - A write is applied at most once, however often it was sent, because it has a number in a
-//!   session (thesis §6.3).
-//! - [`End::NotApplied`](machine::End::NotApplied) means that the write was not applied and never
-//!   will be. If that is not certain, it ends as [`End::Unknown`](machine::End::Unknown).
+//! - A write is applied at most once, however often it was sent, because it has a sequence number
+//!   in a session (thesis §6.3).
+//! - [`NotApplied`](machine::RequestOutcome::NotApplied) means that the write was not applied and
+//!   never will be. If that is not certain, the outcome is
+//!   [`Unknown`](machine::RequestOutcome::Unknown).
 //! - Every request ends at its deadline at the latest.
 //! - Stale reads may be old, but never older than what this client has already seen.
 //! - Concurrent requests may be applied in any order.

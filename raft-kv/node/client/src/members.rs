@@ -1,4 +1,4 @@
-//! Changes of the membership and of the leader, as programs ask for them.
+//! The API with which applications change the membership and transfer leadership.
 
 use std::marker::PhantomData;
 use std::time::Duration;
@@ -14,7 +14,7 @@ use crate::{AdminError, Cause, Client, MemberInfo, member_infos};
 #[must_use = "pass it to `change_members`"]
 pub struct MemberChange<Id>(Admin, PhantomData<Id>);
 
-/// What a new member becomes.
+/// The role with which a new member joins the cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum JoinAs {
@@ -32,7 +32,7 @@ pub enum JoinAs {
 pub struct Members<Id> {
     /// Whether the request changed the membership.
     pub changed: bool,
-    /// All members.
+    /// All members after the change.
     pub members: Vec<MemberInfo<Id>>,
 }
 
@@ -151,8 +151,8 @@ impl<P: Protocol, X: Extension<P>> Client<P, X> {
         }
     }
 
-    /// Transfers leadership to a member, or to the most suitable one. Returns its id. It leads a
-    /// moment later.
+    /// Transfers leadership to a member, or to the most suitable one. Returns the id of that
+    /// member, which becomes the leader a moment later.
     ///
     /// # Errors
     /// See [`AdminError`].

@@ -1,4 +1,4 @@
-//! The status of the cluster, from the answers of all nodes.
+//! Collects the statuses of all nodes, and merges them into an [`Overview`] of the cluster.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -14,25 +14,25 @@ use super::connector::BALANCER_ATTEMPTS;
 use super::failure::{Cause, EndpointState, Failure};
 use super::machine::{Ask, End, Extension};
 
-/// The most addresses to ask.
+/// The maximum number of addresses that one overview queries.
 const MEMBERS_MAX: usize = 64;
 
-/// An address, and what the node there has answered.
+/// An address with the status of its node, or the reason why there is none.
 type StatusAt<E> = (String, Result<NodeStatus, EndpointState<E>>);
 
-/// The status of a node.
+/// One node in an [`Overview`]: its own status, and how the other members see it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Member<E: AppError = Never> {
-    /// The address that was asked.
+    /// The address at which the client queried the node.
     pub address: String,
-    /// The id of the node. If it did not answer, the id that others know for the address. None for
-    /// a node that uses the id of a member, while the member runs elsewhere.
+    /// The id of the node. If it did not respond, the id that other nodes know for the address.
+    /// None for a node that uses the id of a member, while the member runs elsewhere.
     pub id: Option<u64>,
     /// The member as the leader sees it. Without a leader, as another node sees it. None if no node
     /// knows it as a member.
     pub seen: Option<MemberStatus>,
-    /// The node's own answer.
+    /// The status that the node has reported, or the reason why there is none.
     pub status: Result<NodeStatus, EndpointState<E>>,
 }
 
@@ -57,7 +57,7 @@ impl<E: AppError> Member<E> {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Overview<E: AppError = Never> {
-    /// In the order of their ids, then those without a known id.
+    /// The nodes, sorted by id. Nodes without a known id come last.
     pub members: Vec<Member<E>>,
 }
 
@@ -78,7 +78,8 @@ impl<E: AppError> Default for Overview<E> {
 }
 
 impl<E: AppError> Member<E> {
-    /// The member's role as it says itself, `standby`, `unstarted`, or `unreachable`.
+    /// The name of the role that the node reports, or else `standby`, `unstarted`, or
+    /// `unreachable`.
     pub fn role(&self) -> &str {
         let is_standby = self.seen.as_ref().is_some_and(|seen| seen.standby);
         match &self.status {
@@ -89,7 +90,7 @@ impl<E: AppError> Member<E> {
         }
     }
 
-    /// Whether it is a member that was added before its node ran, and has not joined yet.
+    /// Whether this member was added before its node ran, and has not joined yet.
     pub fn is_unstarted(&self) -> bool {
         self.seen.as_ref().is_some_and(MemberStatus::is_unstarted)
     }
@@ -97,7 +98,7 @@ impl<E: AppError> Member<E> {
 
 impl<E: AppError> Overview<E> {
     /// How many of the leader's committed entries a member has not yet applied or written to disk.
-    /// None without a leader, and for a member that does not answer.
+    /// None without a leader, and for a member that does not respond.
     pub fn lag(&self, member: &Member<E>) -> Option<u64> {
         let applied = member.status.as_ref().ok()?.applied;
         let leader = self.leader()?;
@@ -108,7 +109,7 @@ impl<E: AppError> Overview<E> {
             .iter()
             .find(|seen| Some(seen.id) == member.id);
         let complete = seen.map_or(applied, |seen| applied.min(seen.match_index));
-        // The member may have answered later than the leader, and be ahead of it.
+        // The member may have responded later than the leader, and be ahead of it.
         Some(leader.commit.saturating_sub(complete))
     }
 
@@ -125,7 +126,7 @@ impl<E: AppError> Overview<E> {
     }
 
     /// Whether the node belongs to the leader's membership. None without a leader, and for a node
-    /// that did not answer. A removed node may not know about its removal, and continue to run.
+    /// that did not respond. A removed node may not know about its removal, and continue to run.
     pub fn is_member(&self, member: &Member<E>) -> Option<bool> {
         let status = member.status.as_ref().ok()?;
         let leader = self.leader()?;
@@ -134,7 +135,7 @@ impl<E: AppError> Overview<E> {
         Some(leads || leader.members.iter().any(|member| is_same(member, status)))
     }
 
-    /// The status of each node that answered.
+    /// The status of each node that responded.
     pub(super) fn answered(&self) -> impl Iterator<Item = &NodeStatus> {
         self.members.iter().filter_map(|m| m.status.as_ref().ok())
     }
@@ -167,18 +168,19 @@ impl<E: AppError> Overview<E> {
             .any(|member| is_missing(member) && is_alive(member))
     }
 
-    /// Whether the cluster runs the key-value store, and not the state machine of another program.
+    /// Whether the cluster runs the key-value store, and not the state machine of another
+    /// application.
     pub fn is_store(&self) -> bool {
         self.answered().any(|status| status.store.is_some())
     }
 
-    /// Whether a node that answered has a certificate.
+    /// Whether any node that responded has a certificate.
     pub fn uses_tls(&self) -> bool {
         self.answered()
             .any(|status| status.certificate_days.is_some())
     }
 
-    /// The nodes that answered and do not belong to a cluster yet.
+    /// The nodes that responded and do not belong to a cluster yet.
     pub fn forming(&self) -> impl Iterator<Item = &NodeStatus> {
         self.answered().filter(|status| status.is_forming())
     }
@@ -190,9 +192,9 @@ impl<E: AppError> Overview<E> {
         self.leader().or_else(newest)
     }
 
-    /// The number of voters, and how many of them answer the leader. Without a leader, it is the
-    /// number that answered this client, according to the node with the highest commit index. None
-    /// if no node that answered belongs to a cluster.
+    /// The number of voters, and how many of them respond to the leader. Without a leader, counts
+    /// the voters that responded to this client, in the membership of the node with the highest
+    /// commit index. None if no node that responded belongs to a cluster.
     pub fn voters(&self) -> Option<(usize, usize)> {
         if let Some(leader) = self.leader() {
             let voters = leader.members.iter().filter(|member| member.voter);
@@ -218,16 +220,16 @@ impl<E: AppError> Overview<E> {
 }
 
 impl<P: Protocol, X: Extension<P>> Client<P, X> {
-    /// Asks the node at `address` for its status, once.
+    /// Asks the node at `address` for its status, without retries.
     ///
     /// # Errors
-    /// The state of the endpoint, if it did not answer.
+    /// The state of the endpoint, if it did not respond.
     pub async fn status(&self, address: &str) -> Result<NodeStatus, EndpointState<P::Error>> {
         let (_, status) = self.status_with_header(address).await?;
         Ok(status)
     }
 
-    /// Like [`status`](Self::status), with the header of the answer.
+    /// Like [`status`](Self::status), with the header of the response.
     pub async fn status_with_header(
         &self,
         address: &str,
@@ -254,19 +256,20 @@ impl<P: Protocol, X: Extension<P>> Client<P, X> {
         }
     }
 
-    /// Asks all endpoints and members for their status, and every member that an answer names. Ends
-    /// by the client's deadline, with the answers that there are by then.
+    /// Collects the status of all endpoints, and of every member that a status names. Returns by
+    /// the client's deadline, with the statuses that have arrived by then.
     pub async fn overview(&self) -> Overview<P::Error> {
         let client = self.until(self.deadline());
         let mut overview = client.overview_with(None).await;
 
         let is_refused =
-            |it: &Member<P::Error>| matches!(it.status, Err(EndpointState::Unreachable(_)));
+            |member: &Member<P::Error>| matches!(member.status, Err(EndpointState::Unreachable(_)));
         for _ in 1..BALANCER_ATTEMPTS {
             if !overview.members.iter().all(is_refused) {
                 break;
             }
-            // Without time for another attempt, the last one says more.
+            // Keep the earlier errors unless a node responds: this attempt may have run out of
+            // time.
             let again = client.overview_with(None).await;
             if again.answered().next().is_some() {
                 overview = again;
@@ -307,10 +310,10 @@ impl<P: Protocol, X: Extension<P>> Client<P, X> {
         }
     }
 
-    /// Like [`overview`](Self::overview), for a node that need not ask itself. It gives its address
-    /// and status.
+    /// Like [`overview`](Self::overview), but a node can pass its own address and status in `own`,
+    /// so that it need not query itself.
     pub async fn overview_with(&self, own: Option<(String, NodeStatus)>) -> Overview<P::Error> {
-        // One deadline for all requests together.
+        // All status requests share one deadline.
         let client = self.until(self.deadline());
         let mut visited = BTreeSet::new();
         let mut requests = JoinSet::new();
@@ -326,7 +329,7 @@ impl<P: Protocol, X: Extension<P>> Client<P, X> {
 
         loop {
             for address in to_ask.drain(..) {
-                // The limit is necessary, because an answer can name any address.
+                // The limit is necessary, because a status can name any address.
                 if visited.len() < MEMBERS_MAX && visited.insert(address.clone()) {
                     let client = client.clone();
                     requests.spawn(async move {
@@ -356,8 +359,8 @@ impl<P: Protocol, X: Extension<P>> Client<P, X> {
 
             if let Ok(status) = &status {
                 let known = || answers.iter().filter_map(|(_, s)| s.as_ref().ok());
-                // A member that has answered at one address is not asked at another. Another node
-                // may have answered with its id.
+                // A member that has responded at one address is not asked at another. But a
+                // different node that responds with the member's id does not count.
                 let has_answered = |m: &&MemberStatus| {
                     answers_for(status, m, status)
                         || known().any(|other| answers_for(other, m, status))
@@ -396,18 +399,20 @@ impl<P: Protocol, X: Extension<P>> Client<P, X> {
     }
 }
 
-/// The members that can answer. The machine of an unstarted one may not even exist.
+/// The members in `status` whose nodes have started. The host of an unstarted member may not even
+/// exist.
 pub(super) fn started_members(status: &NodeStatus) -> impl Iterator<Item = &MemberStatus> {
     let members = status.members.iter();
     members.filter(|member| !member.is_unstarted())
 }
 
-/// Whether this node is the member, and not another one with its id.
+/// Whether `node` is `member`: both the id and the incarnation match.
 pub(super) fn is_same(member: &MemberStatus, node: &NodeStatus) -> bool {
     (member.id, member.incarnation) == (node.id, node.incarnation)
 }
 
-/// Whether `node` is the member that `naming` lists, and not its copy from before the cluster grew.
+/// Whether `node` is the member that the status `listed_by` lists, and not its copy from before the
+/// cluster grew.
 fn answers_for(node: &NodeStatus, member: &MemberStatus, naming: &NodeStatus) -> bool {
     let may_be_copy = is_sole_voter(node) && !voter_ids(naming).eq([node.id]);
     is_same(member, node) && !may_be_copy && !is_duplicate(node)
@@ -418,7 +423,7 @@ fn is_duplicate(node: &NodeStatus) -> bool {
     node.problem(&ProblemKind::DuplicateProcess).is_some()
 }
 
-/// Creates one member for each node, also if it answered at two addresses or did not answer.
+/// Merges the responses into one entry per node, even if it responded at two addresses or at none.
 fn merge<E: AppError>(answers: Vec<StatusAt<E>>) -> Vec<Member<E>> {
     let mut known: Vec<MemberStatus> = Vec::new();
     let mut statuses: Vec<&NodeStatus> = answers
@@ -435,7 +440,8 @@ fn merge<E: AppError>(answers: Vec<StatusAt<E>>) -> Vec<Member<E>> {
         }
     }
 
-    // The node may have replaced its lost disk. But if the member runs, it is another node.
+    // A node with a member's id but another incarnation may have replaced a lost disk. But if the
+    // member is still running, the node is an impostor.
     let is_impostor = |status: &NodeStatus| {
         let member = known.iter().find(|member| member.id == status.id);
         member.is_some_and(|member| {
@@ -444,7 +450,7 @@ fn merge<E: AppError>(answers: Vec<StatusAt<E>>) -> Vec<Member<E>> {
         })
     };
 
-    // Without an answer, only the address says which member this is.
+    // Without a response, only the address says which member this is.
     let seen = |id: Option<u64>, address: &str| {
         known
             .iter()
@@ -477,7 +483,7 @@ fn merge<E: AppError>(answers: Vec<StatusAt<E>>) -> Vec<Member<E>> {
             status: status.clone(),
         };
 
-        // Added below, when it is known which nodes have answered.
+        // Silent addresses are added below, once it is known which nodes have responded.
         if member.status.is_err() {
             silent.push(member);
         } else if let Some(first) = members.iter_mut().find(|other| other.id == id) {
@@ -492,15 +498,18 @@ fn merge<E: AppError>(answers: Vec<StatusAt<E>>) -> Vec<Member<E>> {
         }
     }
 
-    let newest = statuses.first().into_iter().flat_map(|it| &it.members);
-    silent.extend(newest.filter(|it| it.is_unstarted()).map(not_asked));
+    let newest = statuses
+        .first()
+        .into_iter()
+        .flat_map(|status| &status.members);
+    silent.extend(newest.filter(|member| member.is_unstarted()).map(not_asked));
     add_silent(&mut members, silent);
 
     members.sort_by_key(|member| (member.id.is_none(), member.id));
     members
 }
 
-/// Adds the addresses that gave no status. A node that has answered at one address is not missing
+/// Adds the addresses that gave no status. A node that has responded at one address is not missing
 /// because it is silent at another. But an address of another cluster always gets a row.
 fn add_silent<E: AppError>(members: &mut Vec<Member<E>>, silent: Vec<Member<E>>) {
     for member in silent {
@@ -519,8 +528,9 @@ pub(super) fn are_rival_leaders(a: &NodeStatus, b: &NodeStatus) -> bool {
     }
 
     if a.term == b.term {
-        // One node may have answered at two addresses. A copy has its id and incarnation too.
-        let traits = |it: &NodeStatus| (it.id, it.incarnation, it.boot, is_sole_voter(it));
+        // One node may have responded at two addresses. A copy has its id and incarnation too.
+        let traits =
+            |node: &NodeStatus| (node.id, node.incarnation, node.boot, is_sole_voter(node));
         return traits(a) != traits(b);
     }
 
@@ -682,7 +692,7 @@ mod tests {
         assert!(!answers_for(&first, &follower.members[0], &follower));
     }
 
-    /// A node that is partitioned from the others may still answer clients.
+    /// A node that is partitioned from the others may still respond to clients.
     #[test]
     fn only_voters_that_answer_the_leader_count() {
         let answers = vec![
@@ -736,7 +746,7 @@ mod tests {
             ["old:1: it has the id of member 3, but is not a member; stop this node"]
         );
         assert_eq!(overview.info::<u64>().nodes[&3].role, NodeRole::Follower);
-        // The member answers the leader, but not this client.
+        // The member responds to the leader, but not to this client.
         assert_eq!(named(&rows(&leader, refused())), two);
         // If the member is gone, the node may have lost its disk.
         leader.members[2].silent_ms = None;

@@ -40,7 +40,7 @@ pub struct MemberRow<'a> {
     error: Option<String>,
 }
 
-/// The member's row. `error` says what is wrong with the member.
+/// Builds a member's row for the JSON status. `error` says what is wrong with the member.
 pub fn member_row<'a, E: AppError>(
     overview: &'a Overview<E>,
     member: &'a Member<E>,
@@ -50,7 +50,7 @@ pub fn member_row<'a, E: AppError>(
     let seen = member.seen.as_ref();
     let number = |of: fn(&NodeStatus) -> u64| status.map(of);
     let keys = status.and_then(|status| Some(status.store?.keys));
-    // If the node does not answer, another one may still know it.
+    // If the node does not respond, another node may still know its incarnation.
     let incarnation = status
         .map(|s| s.incarnation)
         .or(seen.map(|s| s.incarnation));
@@ -139,7 +139,7 @@ impl Column {
         Self::Disk,
     ];
 
-    /// The text above the column.
+    /// The heading of the column, in capitals.
     #[must_use]
     pub fn heading(self) -> &'static str {
         match self {
@@ -159,7 +159,7 @@ impl Column {
     }
 }
 
-/// The text of a column for a member. `-` if the member did not answer.
+/// The text of a column for a member. `-` if the member did not respond.
 pub fn member_cell<E: AppError>(
     overview: &Overview<E>,
     member: &Member<E>,

@@ -1,13 +1,15 @@
-//! The state of a database in a snapshot or a backup.
+//! The encoding of a database's state in a snapshot or a backup.
 //!
 //! # Format
 //!
-//! Both begin like those of any program: with the head, with sessions, of which there are none, and
-//! with the kind of state, which is 2. The next byte is the *form*: 0 in a snapshot, 1 in a backup.
-//! In a backup, the sessions have the toolkit version of the image. In a snapshot, they have 1.
+//! Snapshots and backups begin like those of any application: with the head, an empty session
+//! table, and the kind of state, which is 2. The next byte is the *form*: 0 in a snapshot, 1 in a
+//! backup. In a backup, the session table has the toolkit version of the image. In a snapshot, it
+//! has version 1.
 //!
-//! A snapshot ends there. It says that the database is durable, with at least its entries. So it is
-//! equal on all members. A backup continues with an image that has at least its entries:
+//! A snapshot ends after the form. It only states that the database has durably applied at least
+//! the snapshot's entries, so it is equal on all members. A backup continues with an image that has
+//! applied at least the backup's entries:
 //!
 //! | bytes | content |
 //! |---|---|
@@ -32,7 +34,7 @@ use crate::records::no_sessions;
 const REFERENCE: u8 = 0;
 const IMAGE: u8 = 1;
 
-/// How much of a file is read at once.
+/// The number of bytes that are read from a file at once.
 pub(crate) const CHUNK_BYTES: u64 = 1 << 20;
 
 pub(crate) fn write_reference(at: Index, out: &mut dyn Write) -> io::Result<()> {
@@ -48,7 +50,8 @@ pub(crate) fn closed() -> io::Error {
     io::Error::other("the database was closed")
 }
 
-/// `verified` has the hashes that the chunks had when the image was restored on trial.
+/// Writes an image as the state of a backup. Fails if a chunk no longer has the hash in
+/// `verified_hashes`, which it had during the trial restore.
 pub(crate) fn write_image(
     at: Index,
     toolkit_version: u8,
@@ -63,7 +66,7 @@ pub(crate) fn write_image(
     out.write_all(&(list.len() as u32).to_le_bytes())?;
     out.write_all(&list)?;
 
-    // The loan is not used while the writer waits for its client.
+    // The image is locked only for each read, and not while the writer waits for its client.
     let mut chunk = Vec::new();
     let mut verified = verified.iter();
     for (file, entry) in files.iter().enumerate() {
@@ -80,13 +83,13 @@ pub(crate) fn write_image(
     Ok(())
 }
 
-/// Reads everything of a backup that comes before the content of the files.
+/// Reads the state of a backup up to the content of the files, and returns the file list.
 pub(crate) fn read_file_list(at: LogId, from: &mut dyn Read) -> io::Result<Vec<FileEntry>> {
     SessionTable::read_before_state(at.index, StateKind::Database, TOOLKIT_VERSION_MAX, from)?;
     read_form_and_list(from)
 }
 
-/// Like [`read_file_list`], after the kind of state.
+/// Like [`read_file_list`], for a reader that has already consumed the kind of state.
 pub(crate) fn read_form_and_list(from: &mut dyn Read) -> io::Result<Vec<FileEntry>> {
     read_form(IMAGE, from)?;
 
@@ -147,7 +150,7 @@ mod tests {
     use crate::testing::{entry, hex, image_of};
 
     const AT: LogId = LogId::new(7, 2);
-    /// The sessions after entry 7, and the kind of state.
+    /// The common prefix in hex: an empty session table after entry 7, and the kind of state.
     const START: &str = "011900000007904e802080808001808080800100f1b3d093a6d086ecf80102";
 
     fn reference() -> Vec<u8> {
@@ -163,7 +166,8 @@ mod tests {
         bytes
     }
 
-    /// A backup that ends after this list, for which it announces `length` bytes.
+    /// Returns a backup that ends after the file list, and declares `length` as the size of the
+    /// list.
     fn with_list(length: u32, list: &[u8]) -> Vec<u8> {
         let mut bytes = Vec::new();
         write_start(AT.index, 1, IMAGE, &mut bytes).unwrap();

@@ -1,4 +1,4 @@
-//! The entries that a database applies in one transaction.
+//! `Batch`: the committed entries that a database applies in one transaction.
 
 use std::fmt;
 use std::ops::ControlFlow;
@@ -10,7 +10,8 @@ use raft_node_protocol::SessionReply;
 
 use crate::records::Ledger;
 
-/// A batch ends when its outputs have this size, because all of them stay in memory until then.
+/// The total size of outputs at which a batch ends early. All outputs stay in memory until the
+/// batch ends.
 const OUTPUT_BYTES_MAX: usize = 16 << 20;
 
 /// The committed commands that a [`Database`](crate::Database) applies in one transaction. A batch
@@ -19,7 +20,7 @@ pub struct Batch<'a> {
     pub(crate) ledger: &'a mut Ledger,
     pub(crate) cluster: ClusterId,
     pub(crate) entries: &'a mut dyn Iterator<Item = &'a Entry>,
-    /// Whether the batch ends with an entry after which the members compare their states.
+    /// Whether the batch may end early at an entry that requests a divergence check.
     pub(crate) may_compare: bool,
     pub(crate) outcome: &'a mut Outcome,
 }
@@ -47,16 +48,16 @@ pub struct Record {
     pub value: Option<Vec<u8>>,
 }
 
-/// What a batch has done so far.
+/// The replies and the progress of a batch, collected while it runs.
 #[derive(Debug, Default)]
 pub(crate) struct Outcome {
-    /// Whether the database has received the last records.
+    /// Whether the batch has ended, and has handed its final metadata records to the database.
     pub(crate) is_complete: bool,
-    /// The entry that was passed to the database last.
+    /// The entry that the batch has processed most recently.
     pub(crate) current: LogId,
     pub(crate) replies: Vec<BatchReply>,
     output_bytes: usize,
-    /// Whether the batch has ended early, so that the state can be compared.
+    /// Whether the batch has ended early at an entry that requests a divergence check.
     pub(crate) compares: bool,
     /// Why this release cannot apply the entry after the batch.
     pub(crate) unknown_command: Option<ApplyError>,
@@ -67,8 +68,9 @@ pub(crate) struct Outcome {
 pub(crate) struct BatchReply {
     pub(crate) index: Index,
     pub(crate) reply: EntryReply,
-    /// Whether the database has run the command. Members do not compare the reply to a retry,
-    /// because one may have forgotten what another still has.
+    /// Whether the database has executed the command, which is false for a retry. The divergence
+    /// check skips the replies to retries, because one member may have evicted a cached reply that
+    /// another still has.
     pub(crate) has_run: bool,
 }
 
@@ -116,7 +118,8 @@ impl Batch<'_> {
         self.outcome.is_complete
     }
 
-    /// `apply` returns none if the database has failed. Then there are no records.
+    /// Applies entries until the batch or its current transaction ends. Returns the changed
+    /// metadata records, or no records if `apply` returns `None` because the database has failed.
     fn run_entries(
         &mut self,
         apply: &mut dyn FnMut(Command<'_>) -> Option<ControlFlow<Bytes, Bytes>>,
@@ -147,7 +150,8 @@ impl Batch<'_> {
             let reply = match ledger.apply(entry.id, payload, &mut apply) {
                 Ok(Some(reply)) => reply,
                 Ok(None) => return Vec::new(),
-                // The entries before it are applied, as on a node that has received them alone.
+                // The entries before the unknown command are still applied, as on a node that has
+                // received them in a separate batch.
                 Err(error) => {
                     outcome.unknown_command = Some(error);
                     break;

@@ -1,18 +1,18 @@
-//! What a node still does with a damaged database.
+//! Corruption of the database, and the policy for how far a node keeps using a corrupt database.
 //!
-//! It wants the database of another member, and keeps asking for one. But it does not give up its
-//! own for nothing:
+//! The node keeps asking the other members for an intact database. Meanwhile, their responses
+//! decide how the node uses its own:
 //!
 //! | the other members | the node |
 //! | --- | --- |
 //! | are being asked for the first time, or offer an image | serves nothing |
 //! | have offered no intact image | serves reads |
-//! | all say that they have no intact database, or do not exist | also applies commands |
+//! | all report that they have no intact database, or do not exist | also applies commands |
 //!
-//! A member that has never answered may be intact, so its results must be the ones that count. A
-//! command that runs into the damage gets no result, and no later one is applied.
+//! A member that has never responded may have an intact database, so its results must be the ones
+//! that count. A command that hits the corruption gets no result, and no later command is applied.
 
-/// What a database is used for. Each includes those before it.
+/// The operations that a database may serve. Each level includes the levels before it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Usage {
     Nothing,
@@ -20,14 +20,15 @@ pub(crate) enum Usage {
     Commands,
 }
 
-/// Damage in the present files.
+/// Known corruption in the current database files, and the usage that remains.
 #[derive(Clone, Debug)]
 pub(crate) struct Damage {
-    /// The first of the worst findings.
+    /// The first error message among those that restrict the usage most.
     pub(crate) why: String,
-    /// What the engine can still do: nothing if it does not open, and reads if a write has failed.
+    /// The usage that the engine still supports: nothing if the database does not open, and reads
+    /// if a write has failed.
     pub(crate) possible: Usage,
-    /// What the answers of the other members allow.
+    /// The usage that the responses of the other members allow.
     pub(crate) allowed: Usage,
 }
 

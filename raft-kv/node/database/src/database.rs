@@ -93,15 +93,15 @@ pub trait Database: Send + 'static {
     }
 
     /// Returns the name of the application, and the newest [version](crate::Command::version) of
-    /// commands that it supports. The leader raises the cluster version when all members support a
-    /// later version. The default is version 1.
+    /// commands that it supports. The leader upgrades the cluster version when all members support
+    /// a later version. The default is version 1.
     #[must_use]
     fn release() -> Release {
         Release::default()
     }
 }
 
-/// What an error of a [`Database`] means for its node.
+/// The class of a [`Database`] error, which determines how the node reacts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fault {
     /// The disk is full. The node waits, and retries without reopening the database. A leader
@@ -118,7 +118,8 @@ pub enum Fault {
 }
 
 impl Fault {
-    /// [`Full`](Self::Full) for a full disk or quota, and otherwise [`Other`](Self::Other).
+    /// Classifies an I/O error: [`Full`](Self::Full) for a full disk or an exceeded quota, and
+    /// otherwise [`Other`](Self::Other).
     #[must_use]
     pub fn of_io(error: &io::Error) -> Self {
         if raft_node_disk::is_full(error) {
@@ -147,7 +148,7 @@ impl<E> Scan<E> {
         Self(Box::new(write))
     }
 
-    /// Writes the content.
+    /// Runs the scan, which writes the database's content to `out`.
     ///
     /// # Errors
     /// An error of the database, or of the writer.

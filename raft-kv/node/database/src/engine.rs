@@ -1,4 +1,5 @@
-//! Hides the type of a database, so that the node is compiled only once for all of them.
+//! `ErasedDatabase`: erases the type of a [`Database`], so that the node's code is compiled only
+//! once for all database types.
 
 use std::any::Any;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -11,7 +12,7 @@ use raft_node_replica::panic_message;
 use crate::batch::BatchReply;
 use crate::{Batch, Database, Fault, Image, Scan};
 
-/// An error of any database, or of its files.
+/// A type-erased error of a database, or an I/O error on its files.
 #[derive(Clone, Debug)]
 pub(crate) struct Failure {
     pub(crate) fault: Fault,
@@ -33,7 +34,7 @@ impl Failure {
         }
     }
 
-    /// Prefixes the reason with what has failed.
+    /// Prefixes the error message with the operation that has failed.
     pub(crate) fn during(self, what: impl fmt::Display) -> Self {
         let why = format!("{what}: {}", self.why);
         Self { why, ..self }
@@ -59,9 +60,10 @@ impl From<Failure> for io::Error {
     }
 }
 
+/// A type-erased [`Database::Reader`].
 pub(crate) type AnyReader = Box<dyn Any + Send + Sync>;
 
-/// A [`Database`] of any type.
+/// An object-safe [`Database`], with type-erased errors and reader. Panics become errors.
 pub(crate) trait Engine: Send {
     fn apply(&mut self, batch: Batch<'_>) -> Result<(), Failure>;
     fn records(&mut self) -> Result<Vec<(u64, Vec<u8>)>, Failure>;
@@ -108,7 +110,8 @@ impl<D: Database> Engine for D {
     }
 }
 
-/// Runs code of the program. Its panic becomes an error, so that the thread survives it.
+/// Runs application code, and converts its error or panic into a [`Failure`], so that the thread
+/// survives a panic.
 pub(crate) fn call<D: Database, T>(
     run: impl FnOnce() -> Result<T, D::Error>,
 ) -> Result<T, Failure> {

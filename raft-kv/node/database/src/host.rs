@@ -1,7 +1,7 @@
-//! The open database, as the threads of a node share it.
+//! `DatabaseHost`: owns the open database, and shares it between the threads of a node.
 //!
-//! One lock orders all calls of the database. The node loop never takes it. Reads, scans and the
-//! readers of images do not need it either, so they run beside a batch.
+//! One lock serializes all calls to the database. The node loop never takes that lock. Reads, scans
+//! and the readers of images do not need it either, so they run concurrently with a batch.
 
 use std::fmt;
 use std::io::{self, Write};
@@ -23,67 +23,73 @@ use crate::{Batch, Database, Fault, Image, Scan};
 
 type Opener = dyn Fn(&Path) -> Result<Box<dyn Engine>, Failure> + Send + Sync;
 
-/// The database of a node. It is closed while its files are replaced.
+/// Owns the database of a node, and shares it between threads. The database is closed while its
+/// files are replaced.
 pub struct Host {
     opener: Box<Opener>,
     pub(crate) release: Release,
     open: Mutex<Option<Open>>,
-    /// A copy of the one in `open`, for those who must not wait for a batch.
+    /// A second handle to the reader state of the open database, so that reads need not wait for a
+    /// batch.
     shared: Mutex<Option<Arc<Shared>>>,
     damage: Mutex<Option<Damage>>,
 }
 
-/// An open database. The fields are dropped in this order.
+/// The node's open database, with the handles that it has given out. The fields are dropped in the
+/// order of their declaration.
 struct Open {
     lender: Lender,
     shared: Arc<Shared>,
     store: Store,
 }
 
+/// The part of an open database that reads and scans use without the main lock.
 struct Shared {
     reader: Loan<AnyReader>,
-    /// The last entry that the reader is certain to show.
+    /// The index of the last entry whose effects the reader is certain to see.
     applied: AtomicU64,
-    /// Ends the scans, which the database would have to wait for.
+    /// Cancels running scans, because closing the database has to wait for them.
     is_closing: AtomicBool,
 }
 
-/// An engine with the content of its records.
+/// An opened storage engine, together with the node's metadata from its records.
 pub(crate) struct Store {
     engine: Box<dyn Engine>,
     pub(crate) ledger: Ledger,
 }
 
-/// A scan that waits for its thread.
+/// A scan that has captured the database's content, and has yet to run on a background thread.
 pub(crate) struct PendingScan {
-    // The lock only makes it `Sync`.
+    // The mutex only makes the scan `Sync`.
     scan: Loan<Mutex<Scan<Failure>>>,
     shared: Arc<Shared>,
     pub(crate) at: Index,
     ledger_hash: u64,
-    /// Whether damage was known when it began. Commands may have removed that.
+    /// Whether corruption was known when the scan began. Commands may have removed the corrupt
+    /// data.
     rechecks_damage: bool,
 }
 
-/// The result of a batch.
+/// The result of a batch that the database has committed.
 pub(crate) struct Applied {
     pub(crate) outcome: Outcome,
-    /// One for each of its replies.
+    /// The output hash of each reply in `outcome`, for the divergence check.
     pub(crate) output_hashes: Vec<u64>,
     pub(crate) position: Position,
-    /// Set if the members compare their states after this batch.
+    /// The scan for a divergence check, if the batch has ended with an entry that requests one.
     pub(crate) scan: Option<PendingScan>,
 }
 
 impl Host {
-    /// `open` opens the database in a directory, or creates it there.
+    /// Creates a host whose database is not open yet. `open` opens the database in a directory, or
+    /// creates it there.
     pub fn new<D: Database>(
         open: impl Fn(&Path) -> Result<D, D::Error> + Send + Sync + 'static,
     ) -> Arc<Self> {
         Self::with_release(D::release(), open)
     }
 
-    /// Like [`new`](Self::new), with another release than [`Database::release`].
+    /// Like [`new`](Self::new), but reports `release` instead of [`Database::release`].
     pub fn with_release<D: Database>(
         release: Release,
         open: impl Fn(&Path) -> Result<D, D::Error> + Send + Sync + 'static,
@@ -101,7 +107,7 @@ impl Host {
         })
     }
 
-    // Opening and closing.
+    // Opening and closing the database.
 
     /// Creates a database that has applied nothing, in an empty directory.
     pub(crate) fn create(&self, dir: &Path) -> Result<(), Failure> {
@@ -125,8 +131,8 @@ impl Host {
         Ok(Store { engine, ledger })
     }
 
-    /// Like [`load`](Self::load), for the first state of a cluster. If that was imported, it may have
-    /// no records yet.
+    /// Like [`load`](Self::load), but accepts a database without metadata records. The initial
+    /// state of a cluster may have none if it was imported.
     pub(crate) fn adopt(&self, dir: &Path) -> Result<Store, Failure> {
         let mut engine = (self.opener)(dir)?;
         let records = engine.records()?;
@@ -138,7 +144,7 @@ impl Host {
         Ok(Store { engine, ledger })
     }
 
-    /// Opens the database of the node. `cluster` is the one that its log belongs to.
+    /// Opens the database of the node. `cluster` is the cluster that the node's log belongs to.
     pub(crate) fn open(
         &self,
         dir: &Path,
@@ -177,13 +183,13 @@ impl Host {
         *open = None;
     }
 
-    /// None while the database is closed.
+    /// Returns the applied position, or `None` while the database is closed.
     pub(crate) fn position(&self) -> Option<Position> {
         let open = lock(&self.open);
         open.as_ref().map(|open| open.store.ledger.position())
     }
 
-    // Damage.
+    // Tracking corruption.
 
     pub(crate) fn damage(&self) -> Option<Damage> {
         lock(&self.damage).clone()
@@ -195,10 +201,14 @@ impl Host {
             .map_or(Usage::Commands, Damage::usage)
     }
 
-    /// `possible` is what the engine can do in spite of it.
+    /// Records corruption, unless corruption that is at least as severe is already known.
+    /// `possible_usage` is what the engine can still do.
     pub(crate) fn note_damage(&self, why: &str, possible: Usage) {
         let mut damage = lock(&self.damage);
-        if damage.as_ref().is_none_or(|it| possible < it.possible) {
+        if damage
+            .as_ref()
+            .is_none_or(|known| possible < known.possible)
+        {
             *damage = Some(Damage {
                 why: why.to_owned(),
                 possible,
@@ -207,30 +217,32 @@ impl Host {
         }
     }
 
-    /// Sets what the database may be used for, if it is damaged.
+    /// Sets the usage that is allowed for a corrupt database. Does nothing if no corruption is
+    /// known.
     pub(crate) fn allow(&self, allowed: Usage) {
         if let Some(damage) = &mut *lock(&self.damage) {
             damage.allowed = allowed;
         }
     }
 
-    /// A scan no longer finds the damage. That does not make up for a write that has failed.
+    /// Clears the known corruption after a clean scan, unless a write or opening the database has
+    /// failed.
     fn note_clean_scan(&self) {
         let mut damage = lock(&self.damage);
         if damage
             .as_ref()
-            .is_some_and(|it| it.possible == Usage::Commands)
+            .is_some_and(|known| known.possible == Usage::Commands)
         {
             *damage = None;
         }
     }
 
-    /// Other files have replaced those of the closed database.
+    /// Clears the known corruption, after new files have replaced those of the closed database.
     pub(crate) fn forget_damage(&self) {
         *lock(&self.damage) = None;
     }
 
-    /// Notes the damage that a call of the database reports.
+    /// Returns `result` unchanged, and records the corruption if `result` reports any.
     fn watch<T>(&self, result: Result<T, Failure>, possible: Usage) -> Result<T, Failure> {
         if let Err(failure) = &result
             && failure.fault == Fault::Damaged
@@ -240,18 +252,19 @@ impl Host {
         result
     }
 
-    // Calls of the database.
+    // Calls to the database.
 
-    /// Returns none if the database is closed, takes no commands, or lacks the entry `needed`.
-    /// `after_damage` is what stays possible if the work finds damage.
+    /// Runs `work` on the open database, under the main lock. Returns `None` if the database is
+    /// closed, accepts no commands, or has not applied `needed_index`. `usage_if_corrupt` is the
+    /// usage that stays possible if `work` finds corruption.
     fn with_open<T>(
         &self,
         needed: Index,
         after_damage: Usage,
         work: impl FnOnce(&mut Open) -> Result<T, Failure>,
     ) -> Option<Result<T, Failure>> {
-        let mut open = lock(&self.open);
-        let open = open.as_mut()?;
+        let mut guard = lock(&self.open);
+        let open = guard.as_mut()?;
         if self.usage() < Usage::Commands || open.store.ledger.position().applied.index < needed {
             return None;
         }
@@ -259,7 +272,7 @@ impl Host {
         Some(self.watch(work(open), after_damage))
     }
 
-    /// Applies those of the entries that the database does not have yet, in one transaction.
+    /// Applies the entries that the database has not applied yet, in one transaction.
     pub(crate) fn apply(
         &self,
         cluster: ClusterId,
@@ -268,13 +281,16 @@ impl Host {
     ) -> Option<Result<Applied, Failure>> {
         self.with_open(Index::ZERO, Usage::Reads, |open| {
             let before = open.store.ledger.position().applied.index;
-            let entries = entries.iter().flatten();
-            let entries = entries.skip_while(|entry| entry.id.index <= before);
+            let entries = entries
+                .iter()
+                .flatten()
+                .skip_while(|entry| entry.id.index <= before);
 
             let outcome = match open.store.apply(cluster, entries, may_compare) {
                 Ok(outcome) => outcome,
                 Err(failure) if failure.fault == Fault::Full => {
-                    // The ledger is ahead of the database, unless the commit has happened after all.
+                    // The metadata in memory is ahead of the database, unless the commit has
+                    // succeeded despite the error.
                     open.store.load_ledger(self.release.supported())?;
                     open.publish_position();
                     return Err(failure);
@@ -289,7 +305,7 @@ impl Host {
                 .map(|reply| open.store.engine.hash_reply(reply));
             let output_hashes = hashes.collect::<Result<_, _>>()?;
             let scan = if outcome.compares {
-                // If that fails, the sender of the request asks again.
+                // If the scan cannot begin, the requester of the divergence check retries.
                 self.watch(open.begin_scan(self), Usage::Commands).ok()
             } else {
                 None
@@ -303,7 +319,7 @@ impl Host {
         })
     }
 
-    /// Makes the database durable, at least up to the entry `needed`. Returns up to where.
+    /// Makes the database durable, at least up to `needed_index`. Returns the durable index.
     pub(crate) fn sync(&self, needed: Index) -> Option<Result<Index, Failure>> {
         self.with_open(needed, Usage::Reads, |open| {
             open.store.engine.sync()?;
@@ -311,7 +327,7 @@ impl Host {
         })
     }
 
-    /// An image with the entry `needed`, and its position.
+    /// Creates an image that has applied at least `needed_index`. Returns it with its position.
     pub(crate) fn image(&self, needed: Index) -> Result<(Loan<Image>, Position), Failure> {
         let image = self.with_open(needed, Usage::Commands, |open| {
             let image = open.lender.lend(open.store.engine.image()?);
@@ -325,7 +341,8 @@ impl Host {
         scan.unwrap_or_else(|| Err(not_usable()))
     }
 
-    /// Returns the hash that members compare: of the content, the sessions and the applied index.
+    /// Runs a pending scan. Returns the hash for the divergence check, which covers the content,
+    /// the sessions and the applied index.
     pub(crate) fn finish_scan(
         &self,
         pending: PendingScan,
@@ -334,7 +351,8 @@ impl Host {
         let is_closing = &pending.shared.is_closing;
         let is_cancelled = || is_cancelled() || is_closing.load(Ordering::Relaxed);
 
-        // Damage is noted during the loan, so it is never blamed on the next files.
+        // Corruption is recorded before the scan can be revoked, so it is never blamed on the files
+        // that replace this database.
         let scanned = pending.scan.finish(|scan| {
             let scan = scan.into_inner().unwrap_or_else(PoisonError::into_inner);
             let hashed = self.watch(hash_content(scan, &is_cancelled), Usage::Commands);
@@ -350,7 +368,8 @@ impl Host {
         Ok(Scanned { hash, bytes })
     }
 
-    /// Runs `read` with the reader. Returns none if that may lack the entry `needed`.
+    /// Runs `read` with the database's reader. Returns `None` if the database serves no reads, or
+    /// the reader may not see `needed_index` yet.
     pub(crate) fn read<T>(&self, needed: Index, read: impl FnOnce(&AnyReader) -> T) -> Option<T> {
         let shared = lock(&self.shared).clone()?;
         if shared.applied.load(Ordering::Acquire) < needed.0 || self.usage() < Usage::Reads {
@@ -367,7 +386,7 @@ impl fmt::Debug for Host {
 }
 
 impl Open {
-    /// Tells readers how far the database is, and returns that.
+    /// Publishes the applied index to readers, and returns the position.
     fn publish_position(&self) -> Position {
         let position = self.store.ledger.position();
         let index = position.applied.index.0;
@@ -415,7 +434,7 @@ impl Store {
     }
 
     fn load_ledger(&mut self, supported: FormatVersions) -> Result<(), Failure> {
-        // Without the ledger, there is nothing to wait with.
+        // A node cannot wait for free space without its metadata, so a full disk is fatal here.
         let records = self
             .engine
             .records()
@@ -430,25 +449,27 @@ impl Store {
         Ok(())
     }
 
-    /// Makes the ledger durable, in a database that belongs to no cluster yet.
+    /// Stores the node's metadata durably, in a database that belongs to no cluster yet.
     pub(crate) fn save_ledger(&mut self) -> Result<(), Failure> {
         self.apply(ClusterId::UNKNOWN, std::iter::empty(), false)?;
         self.engine.sync()
     }
 
-    /// Reads the whole content, and makes what the engine has written since it was opened durable.
+    /// Scans the whole database for corruption, then syncs what the engine has written since it was
+    /// opened.
     pub(crate) fn verify(&mut self, is_cancelled: &dyn Fn() -> bool) -> Result<(), Failure> {
         self.scan(is_cancelled)?;
         self.engine.sync()
     }
 
-    /// Reads the whole content.
+    /// Scans the whole database for corruption.
     pub(crate) fn scan(&mut self, is_cancelled: &dyn Fn() -> bool) -> Result<(), Failure> {
         hash_content(self.engine.scan()?, is_cancelled).map(drop)
     }
 }
 
-/// With the database of another cluster, this node would differ from the others without a sign.
+/// Rejects a database that belongs to another cluster than the log. With such a database, this
+/// replica would diverge silently.
 fn check_cluster(position: Position, cluster: Option<ClusterId>) -> Result<(), Failure> {
     let found = position.cluster;
     if found == ClusterId::UNKNOWN || Some(found) == cluster {
@@ -470,7 +491,7 @@ fn not_usable() -> Failure {
     Failure::other("the database of this node is corrupt, or is being replaced")
 }
 
-/// Returns the hash of the content, and its size.
+/// Runs a scan. Returns the hash of the database's content, and its size in bytes.
 fn hash_content(
     scan: Scan<Failure>,
     is_cancelled: &dyn Fn() -> bool,
@@ -484,7 +505,7 @@ fn hash_content(
     // An engine may write a few bytes at a time.
     let mut out = io::BufWriter::with_capacity(64 << 10, hasher);
     let written = scan.write_to(&mut out);
-    // An engine may report the failure of the writer as anything.
+    // An engine may report the writer's cancellation error as any fault, even as corruption.
     if is_cancelled() {
         return Err(Failure::other("the database is being closed"));
     }
@@ -512,12 +533,13 @@ impl Write for ContentHasher<'_> {
     }
 
     fn flush(&mut self) -> io::Result<()> {
-        // This fails if the scan is cancelled.
+        // The empty write fails if the scan is cancelled.
         self.write(&[]).map(drop)
     }
 }
 
-/// Panics of the program are caught, and any other one stops the node.
+/// Locks a mutex and ignores poisoning: panics of the application are caught, and any other panic
+/// stops the node.
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

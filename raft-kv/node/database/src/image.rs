@@ -1,4 +1,4 @@
-//! The files of a database at one moment.
+//! `Image`: a point-in-time snapshot of the files of a database.
 
 use std::any::Any;
 use std::sync::Arc;
@@ -17,7 +17,7 @@ use crate::manifest::{FileEntry, check_files};
 #[derive(Default)]
 pub struct Image {
     files: Vec<(FileEntry, Arc<dyn FileHandle>)>,
-    /// Dropped after the files.
+    /// Values that keep the files from changing. They are dropped after the files.
     guards: Vec<Box<dyn Any + Send + Sync>>,
 }
 
@@ -46,14 +46,15 @@ impl Image {
         self
     }
 
-    /// The names and sizes of the files, if they are valid.
+    /// Returns the names and sizes of the files. Fails if they exceed the limits of an image.
     pub(crate) fn entries(&self) -> io::Result<Vec<FileEntry>> {
         let entries: Vec<FileEntry> = self.files.iter().map(|(entry, _)| entry.clone()).collect();
         check_files(&entries)?;
         Ok(entries)
     }
 
-    /// Fills the buffer from the file at this position among the [entries](Self::entries).
+    /// Fills `buffer` from `offset` in a file. `file` is an index into the [file
+    /// list](Self::entries).
     pub(crate) fn read(&self, file: usize, offset: u64, buffer: &mut [u8]) -> io::Result<()> {
         let (_, handle) = self.files.get(file).ok_or(io::ErrorKind::NotFound)?;
         read_exact_at(&**handle, offset, buffer)

@@ -1,24 +1,25 @@
 //! Runs a database on disk as the state machine of a node.
 //!
-//! This crate is internal, and has no stable API. Programs use `raft-node`.
+//! This crate is internal, and has no stable API. Applications use `raft-node`.
 //!
-//! Three rules hold everything together:
+//! The design rests on three rules:
 //!
 //! 1. The database stores its position in the log, and the sessions, in the same transaction as
 //!    the effects of the commands.
 //! 2. The database may be *ahead* of the replica, because it contains only committed entries. The
-//!    replica then passes over the entries that it has.
-//! 3. It must not be *behind* the snapshot in the log. So a snapshot is a sync of the database and
-//!    a small file, and any image that is at least as new serves a node that lacks its state.
+//!    replica then skips the entries that the database has already applied.
+//! 3. The database must not be *behind* the snapshot in the log. So a snapshot is a sync of the
+//!    database and a small file. A node that lacks the snapshot's state can use any image of a
+//!    database that is at least as new.
 //!
 //! | module | runs | job |
 //! | --- | --- | --- |
-//! | `database`, `batch`, `image` | | what a program implements |
+//! | `database`, `batch`, `image` | | what an application implements |
 //! | `backend` | in the node loop | decide what to apply, offer and fetch; no I/O |
-//! | `host`, `damage`, `records`, `loan`, `read_access` | on threads | use the open database |
-//! | `files` | on threads | do the jobs, and replace the files of the database |
-//! | `offline` | without a node | turn the files of an engine into a state, and back |
-//! | `manifest`, `objects`, `backup` | | formats |
+//! | `database_host`, `corruption`, `records`, `revocable`, `read_access` | on threads | use the open database |
+//! | `files` | on threads | run the jobs, and replace the files of the database |
+//! | `offline` | without a node | convert between an engine's files and a backup's state |
+//! | `manifest`, `image_transfer`, `backup` | | formats |
 
 mod backend;
 mod backup;

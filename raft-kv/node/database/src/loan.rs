@@ -1,23 +1,26 @@
-//! Values of an open database that other threads use: its reader, its images and its scans.
+//! Revocable handles to the values of an open database that other threads use: its reader, its
+//! images and its scans.
 //!
-//! None of them may outlive the database. An engine that closes its last connection may remove
-//! files by their names, which belong to another database by then.
+//! These values must not outlive the database. An engine that closes its last connection may remove
+//! files by name, and by then the names may belong to another database.
 
 use std::sync::{Arc, PoisonError, RwLock};
 
-/// A value that the lender can take back. It is dropped with the loan, or before.
+/// A handle to a value that its `Revoker` can drop at any time. Dropping the handle drops the value
+/// too.
 pub(crate) struct Loan<T>(Arc<Slot<T>>);
 
 struct Slot<T>(RwLock<Option<T>>);
 
 impl<T> Loan<T> {
-    /// Uses the value, unless it was taken back. That waits meanwhile.
+    /// Calls `work` with the value. Returns `None` if the value was revoked. Revocation waits until
+    /// `work` returns.
     pub(crate) fn with<R>(&self, work: impl FnOnce(&T) -> R) -> Option<R> {
         let slot = self.0.0.read().unwrap_or_else(PoisonError::into_inner);
         slot.as_ref().map(work)
     }
 
-    /// Like [`with`](Self::with), and consumes the value.
+    /// Like [`with`](Self::with), but passes ownership of the value to `work`.
     pub(crate) fn finish<R>(self, work: impl FnOnce(T) -> R) -> Option<R> {
         let mut slot = self.0.0.write().unwrap_or_else(PoisonError::into_inner);
         slot.take().map(work)
@@ -35,7 +38,8 @@ trait AnySlot: Send + Sync {
 }
 
 impl<T> Slot<T> {
-    /// Drops the value while it holds the lock. So the value is gone when any call returns.
+    /// Drops the value while holding the lock, so that the value is gone when any concurrent call
+    /// returns.
     fn empty(&self) {
         *self.0.write().unwrap_or_else(PoisonError::into_inner) = None;
     }
@@ -47,13 +51,13 @@ impl<T: Send + Sync> AnySlot for Slot<T> {
     }
 }
 
-/// Takes all its loans back when it is dropped.
+/// Creates `Revocable` handles, and revokes all of them when it is dropped.
 #[derive(Default)]
 pub(crate) struct Lender(Vec<Arc<dyn AnySlot>>);
 
 impl Lender {
     pub(crate) fn lend<T: Send + Sync + 'static>(&mut self, value: T) -> Loan<T> {
-        // A loan empties its slot before it lets go of it.
+        // Prune the slots of dropped handles. A handle clears its slot before it releases the slot.
         self.0.retain(|slot| Arc::strong_count(slot) > 1);
 
         let slot = Arc::new(Slot(RwLock::new(Some(value))));

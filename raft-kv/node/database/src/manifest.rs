@@ -1,14 +1,15 @@
 //! The manifest of an image: its files, and the hash of each block.
 //!
-//! The blocks are numbered through all files. The last one of a file may be short. A block is
-//! recognized by its hash, wherever it is. So a node can use the pages of its old files even if
-//! they are at other offsets, and never uses a block of another image by mistake.
+//! Blocks are numbered consecutively across all files. The last block of a file may be short. A
+//! block is identified by its hash, wherever it is. So a node can reuse the pages of its old files
+//! even if they are at other offsets, and never uses a block of another image by mistake.
 //!
 //! # Format
 //!
-//! First the list of the files, encoded with postcard: their number, and the name and the size of
-//! each. Then for each block the first 16 bytes of its SHA-256. A block has 4 KiB. In an image of
-//! more than 16 GiB, it has the least power of two of which 2²² hold the image.
+//! A manifest begins with the file list, encoded with postcard: the number of files, and the name
+//! and the size of each. For each block, the first 16 bytes of its SHA-256 follow. A block has 4
+//! KiB. In an image of more than 16 GiB, the block size is the smallest power of two for which 2²²
+//! blocks hold the image.
 
 use std::collections::BTreeSet;
 use std::{fmt, io};
@@ -18,12 +19,12 @@ use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
 use crate::Image;
-use crate::backup::CHUNK_BYTES;
+use crate::backup::{CHUNK_BYTES, closed};
 use crate::loan::Loan;
 
-/// The size of a page in most engines.
+/// The smallest block size, which is the page size of most storage engines.
 const BLOCK_BYTES_MIN: u64 = 4096;
-/// This limits the memory for manifests.
+/// The maximum number of full blocks in an image, which bounds the memory for a manifest.
 pub(crate) const BLOCKS_MAX: u64 = 1 << 22;
 const IMAGE_BYTES_MAX: u64 = BLOCKS_MAX * CHUNK_BYTES;
 const FILES_MAX: usize = 1 << 16;
@@ -33,7 +34,7 @@ pub(crate) const LIST_BYTES_MAX: usize = FILES_MAX * (NAME_BYTES_MAX + 16);
 pub(crate) const MANIFEST_BYTES_MAX: u64 =
     LIST_BYTES_MAX as u64 + (BLOCKS_MAX + FILES_MAX as u64) * size_of::<Hash>() as u64;
 
-/// Names a block or a manifest by its content.
+/// A truncated SHA-256, which identifies a block or a manifest by its content.
 pub(crate) type Hash = [u8; 16];
 
 pub(crate) fn hash(bytes: &[u8]) -> Hash {
@@ -48,7 +49,8 @@ pub(crate) struct FileEntry {
 }
 
 impl FileEntry {
-    /// Splits the file into pieces of this size. Returns the offset and the length of each.
+    /// Splits the file into chunks of `size` bytes. Returns the offset and the length of each
+    /// chunk.
     pub(crate) fn pieces(&self, size: u64) -> impl Iterator<Item = (u64, usize)> + use<> {
         let bytes = self.bytes;
         let offsets = (0..bytes).step_by(size as usize);
@@ -56,8 +58,8 @@ impl FileEntry {
     }
 }
 
-/// Checks the files of an image. A name from a backup or a member must not lead out of the
-/// directory.
+/// Validates the file names and the size of an image. A name from a backup or a member must not
+/// escape the directory.
 pub(crate) fn check_files(files: &[FileEntry]) -> io::Result<()> {
     let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"._-".contains(&byte);
     let mut names = BTreeSet::new();
@@ -98,10 +100,10 @@ pub(crate) fn invalid(why: impl fmt::Display) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, why.to_string())
 }
 
-/// Where a block is.
+/// The location of a block in the files of an image.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Place {
-    /// The position in the list of the files.
+    /// The index of the block's file in the file list.
     pub(crate) file: usize,
     pub(crate) offset: u64,
     pub(crate) length: usize,
@@ -117,9 +119,8 @@ pub(crate) struct Manifest {
 }
 
 impl Manifest {
-    /// Reads the whole image.
+    /// Computes the manifest of an image, by reading and hashing all its files.
     pub(crate) fn of(image: &Loan<Image>, is_cancelled: &dyn Fn() -> bool) -> io::Result<Self> {
-        let closed = || io::Error::other("the database was closed");
         let files = image.with(Image::entries).ok_or_else(closed)??;
         let block_bytes = block_bytes_of(&files) as usize;
         let mut encoded = postcard::to_allocvec(&files).map_err(io::Error::other)?;
@@ -165,12 +166,12 @@ impl Manifest {
         (self.hashes.len() / size_of::<Hash>()) as u64
     }
 
-    /// None if there is no block with this number.
+    /// Returns the location and the hash of a block, or `None` if no block has this number.
     pub(crate) fn block(&self, number: u64) -> Option<(Place, Hash)> {
         let (hashes, _) = self.hashes.as_chunks();
         let hash = *hashes.get(usize::try_from(number).ok()?)?;
 
-        // Empty files have the same first block as the next one.
+        // An empty file has the same first block number as the next file, so take the last match.
         let file = self.first_blocks.partition_point(|first| *first <= number) - 1;
         let offset = (number - self.first_blocks.get(file)?) * self.block_bytes;
         let length = self.block_bytes.min(self.files.get(file)?.bytes - offset) as usize;

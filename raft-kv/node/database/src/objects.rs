@@ -1,19 +1,19 @@
-//! The objects that members fetch from each other to move an image.
+//! The protocol that transfers a database image: the objects that members fetch from each other.
 //!
 //! ```text
 //! member that needs an image                    any other member
 //! Offer(needed entry) ───────────────────────►  makes an image, and hashes it: Preparing
 //! (again and again)                             Ready(the hash of its manifest)
-//! Manifest(hash) ────────────────────────────►  pieces of the manifest
+//! Manifest(hash) ────────────────────────────►  chunks of the manifest
 //! Blocks(hash), only those that it lacks ────►  blocks of the image
 //! ```
 //!
-//! The files of members differ, so all of an image comes from one member.
+//! The database files differ between members, so all blocks of an image come from one member.
 //!
 //! # Format
 //!
-//! The name of an object is the byte 3, followed by a [`Name`] in postcard. The second number in the
-//! id of a block is always 0.
+//! The name of an object is the byte 3, followed by a [`Name`] in postcard. The second number in
+//! the id of a block is always 0.
 
 use bytes::Bytes;
 use raft_node_replica::wire::BlockId;
@@ -21,16 +21,18 @@ use serde::{Deserialize, Serialize};
 
 use crate::manifest::{Hash, MANIFEST_BYTES_MAX, is_block_size};
 
-/// The names of the replica's own objects begin with lower numbers.
+/// The first byte of each object name. The replica's own objects use lower values.
 const PREFIX: u8 = 3;
 
-/// The size of the blocks of a manifest, except the last one.
+/// The size of the chunks in which a manifest is fetched. The last chunk may be shorter.
 pub(crate) const PIECE_BYTES: u64 = 64 << 10;
 
+/// The name of an object that a member fetches during an image transfer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Name {
-    /// Its only block is an [`Answer`] in postcard. A member that cannot make an image has no copy
-    /// of it.
+    /// A request for an image that has applied at least the given index. The only block of this
+    /// object is an [`Answer`] in postcard. A member that cannot create an image does not have the
+    /// object.
     Offer { needed: u64 },
     /// The [manifest](crate::manifest) with this hash. Its blocks are numbered from 0.
     Manifest(Hash),
@@ -41,7 +43,7 @@ pub(crate) enum Name {
 impl Name {
     pub(crate) fn encode(self) -> Bytes {
         let name = postcard::to_extend(&self, vec![PREFIX]);
-        name.expect("memory takes every name").into()
+        name.expect("encoding into a vector cannot fail").into()
     }
 
     pub(crate) fn decode(name: &[u8]) -> Option<Self> {
@@ -50,22 +52,23 @@ impl Name {
     }
 }
 
+/// A member's response to a request for an image.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Answer {
     Preparing,
     Ready(Offer),
-    /// Its database is damaged, or it needs an image itself.
+    /// The member's database is corrupt, or the member needs an image itself.
     Unfit,
-    /// It has applied the entries only up to this one.
+    /// The member has applied entries only up to the given index, which is less than requested.
     Behind(u64),
 }
 
-/// An image that a member keeps while others ask for it.
+/// Describes an image that a member has ready, and keeps while other members ask for it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Offer {
     /// The hash of the manifest.
     pub(crate) id: Hash,
-    /// The last entry in the image.
+    /// The index of the last entry that the image has applied.
     pub(crate) applied: u64,
     pub(crate) manifest_bytes: u64,
     pub(crate) block_bytes: u64,
@@ -73,10 +76,10 @@ pub(crate) struct Offer {
 
 impl Answer {
     pub(crate) fn encode(self) -> Vec<u8> {
-        postcard::to_allocvec(&self).expect("memory takes every answer")
+        postcard::to_allocvec(&self).expect("encoding into a vector cannot fail")
     }
 
-    /// None if it is malformed, or beyond the limits.
+    /// Decodes a response. Returns `None` if it is malformed, or exceeds the limits of an image.
     pub(crate) fn decode(bytes: &[u8]) -> Option<Self> {
         let is_valid = |answer: &Self| match answer {
             Self::Preparing | Self::Unfit | Self::Behind(_) => true,

@@ -1,4 +1,5 @@
-//! Turns the files of an engine into the state of a backup, and back, without a node.
+//! Converts between the files of a storage engine and the state in a backup, without a running
+//! node.
 
 use std::io::{self, Read};
 use std::path::Path;
@@ -15,20 +16,20 @@ use crate::manifest::hash;
 use crate::records::Ledger;
 use crate::{Fault, Image};
 
-/// An image, as the first state of a cluster.
+/// A database image, encoded as the initial state of a cluster.
 pub struct Packed {
-    /// Writes it as in a backup.
+    /// Writes the image in the backup format.
     pub state: StateSnapshot,
-    /// The size of its files.
+    /// The total size of the image's files.
     pub bytes: u64,
-    /// A hash of its files.
+    /// A hash of the content of the image's files.
     pub hash: u64,
 }
 
-/// Makes an image the state after the entry `at`.
+/// Encodes an image as the state after the log entry `at`.
 ///
 /// # Errors
-/// Its files cannot be read, or have invalid names.
+/// The files of the image cannot be read, or have invalid names.
 pub fn pack(image: Image, at: Index) -> io::Result<Packed> {
     let entries = image.entries()?;
     let mut hashes = Vec::new();
@@ -57,10 +58,10 @@ pub fn pack(image: Image, at: Index) -> io::Result<Packed> {
     })
 }
 
-/// Creates the files that the state of a backup contains, in a directory.
+/// Extracts the database files from the state of a backup into `dir`.
 ///
 /// # Errors
-/// The state is no image, or the files cannot be written.
+/// The state is not a database image, or the files cannot be written.
 pub fn unpack(state: &mut dyn Read, dir: &Path) -> io::Result<()> {
     read_files(read_form_and_list(state)?, state, &OsFiles, dir)
 }

@@ -1,4 +1,4 @@
-//! Lets other threads read the database. The node loop must not wait for it.
+//! `ReadAccess`: reads the database on other threads, because the node loop must not block on it.
 
 use std::sync::Arc;
 
@@ -7,20 +7,20 @@ use raft_core::Index;
 use crate::damage::Usage;
 use crate::{Database, Fault, Host};
 
-/// The permission to read the database on another thread.
+/// A handle for reading the database on another thread, at or after a given log index.
 #[derive(Debug)]
 pub struct ReadAccess {
     pub(crate) host: Arc<Host>,
-    /// The database must have at least this entry.
+    /// The lowest applied index that the database must have for a read.
     pub(crate) needed: Index,
 }
 
 impl ReadAccess {
-    /// Runs `read`, which may wait for the disk. Returns none without a call if the database is
-    /// being replaced by now. If `read` reports damage, the node replaces the database.
+    /// Runs `read`, which may block on disk I/O. Returns `None` without calling `read` if the
+    /// database is being replaced. If `read` reports corruption, the node replaces the database.
     ///
     /// # Panics
-    /// If the database is no `D`.
+    /// If the node's database is not of type `D`.
     pub fn read<D: Database, T>(
         &self,
         read: impl FnOnce(&D::Reader) -> Result<T, D::Error>,

@@ -1,4 +1,5 @@
-//! What the node keeps in the database: its position in the log, and the sessions.
+//! The metadata records that a node keeps in the database: its position in the log, and the client
+//! sessions.
 //!
 //! # Format
 //!
@@ -9,14 +10,14 @@
 //! | 1 | the version of this format: the toolkit version in force, plus 1 |
 //! | 16 | the cluster id; zeros until the first entry is applied |
 //! | 8, 8 | the index and the term of the last applied entry |
-//! | 2 | the version of commands in force |
+//! | 2 | the cluster version |
 //! | 8 | the incarnation of the node that has written this |
-//! | 8 | the last entry when that node copied the database from another one; 0 if it has not |
+//! | 8 | the applied index when that node copied the database from another node; otherwise 0 |
 //! | | the head of the sessions, as in a snapshot |
 //! | 4 | the CRC-32C of all bytes before |
 //!
-//! Each other record is a session, as in a snapshot, with its id as the key. The head has the
-//! number of sessions and their hash.
+//! Every other record is a session, encoded as in a snapshot, with its id as the key. The head has
+//! the number of sessions and their hash.
 
 use std::collections::BTreeSet;
 
@@ -34,39 +35,40 @@ use crate::{Command, Record};
 
 const HEAD_KEY: u64 = 0;
 
-/// What a database has applied.
+/// The last entry that a database has applied, with its cluster and format versions at that entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Position {
-    /// Unknown in a new or restored database.
+    /// The cluster that the database belongs to. It is unknown in a new or restored database.
     pub(crate) cluster: ClusterId,
     pub(crate) applied: LogId,
-    /// The versions in force.
+    /// The cluster version and the toolkit version in force.
     pub(crate) versions: FormatVersions,
     pub(crate) session_count: usize,
-    /// Other nodes have applied the entries up to this one.
+    /// The applied index at which this node copied the database from another node, or 0.
     pub(crate) copied_at: Index,
 }
 
-/// The content of the records, in memory. During a batch, it is ahead of the database. So it has to
-/// be loaded again if the batch fails.
+/// The in-memory copy of the node's metadata records. During a batch it is ahead of the database,
+/// so it must be reloaded if the batch fails.
 pub(crate) struct Ledger {
     cluster: ClusterId,
     applied: LogId,
     sessions: SessionTable,
-    /// The version of commands in force.
+    /// The cluster version: the version of commands that all members have agreed to use.
     version: u16,
-    /// The newest versions that the program supports.
+    /// The newest format versions that the application supports.
     supported: FormatVersions,
-    /// The sessions that have records, and the entry up to which those are current.
+    /// The sessions that have a record in the database.
     stored: BTreeSet<SessionId>,
+    /// The applied index at which the session records were last written.
     stored_at: Index,
-    /// The node that has applied the entries after `copied_at`.
+    /// The incarnation of the node that has applied the entries after `copied_at`.
     pub(crate) owner: Incarnation,
     copied_at: Index,
 }
 
 impl Ledger {
-    /// The ledger of a database that has applied nothing.
+    /// Creates the metadata of a database that has applied nothing.
     pub(crate) fn new(supported: FormatVersions) -> Self {
         Self {
             cluster: ClusterId::UNKNOWN,
@@ -113,7 +115,7 @@ impl Ledger {
         ledger.sessions =
             restored.map_err(|why| Failure::damaged(why).during("the sessions are unreadable"))?;
 
-        // Such a record would stay when its session changes or ends.
+        // A record under a wrong key would stay behind when its session changes or ends.
         if !ledger.stored.iter().all(|id| ledger.sessions.contains(*id)) {
             return Err(Failure::damaged(
                 "the record of a session has the wrong key",
@@ -122,7 +124,8 @@ impl Ledger {
         Ok(ledger)
     }
 
-    /// Returns the head of the sessions.
+    /// Decodes the head record into `self`. Returns its remaining bytes, which are the head of the
+    /// session table.
     fn decode_head<'a>(&mut self, head: &'a [u8]) -> Result<&'a [u8], Failure> {
         let damaged = || Failure::damaged("the record of the last applied entry is corrupt");
         let (mut fields, checksum) = head.split_last_chunk().ok_or_else(damaged)?;
@@ -164,11 +167,12 @@ impl Ledger {
         head
     }
 
-    /// Makes this the database of a node. That of another one is a copy, whether it was fetched or
-    /// put there by hand. Until a batch has stored this, each start finds it again.
+    /// Sets the node that owns the database. A database with another owner counts as a copy,
+    /// whether it was fetched or put there by hand. Until a batch has stored the new owner, each
+    /// start detects the copy again.
     pub(crate) fn set_owner(&mut self, owner: Incarnation) {
         if self.cluster == ClusterId::UNKNOWN {
-            // All members begin with this state.
+            // All members begin with the same initial state, so it does not count as a copy.
             self.copied_at = Index::ZERO;
         } else if self.owner != owner {
             self.copied_at = self.applied.index;
@@ -193,18 +197,19 @@ impl Ledger {
         }
     }
 
-    /// A hash of the applied index, the sessions and the version.
+    /// Returns a hash of the applied index, the sessions and the cluster version.
     pub(crate) fn hash(&self) -> u64 {
         self.sessions.hash_without_replies(self.version.into())
     }
 
-    /// Passes an entry that contains no command.
+    /// Advances the applied index over an entry that contains no command.
     pub(crate) fn skip(&mut self, at: LogId) {
         self.sessions.skip(at.index);
         self.applied = at;
     }
 
-    /// Applies a command, unless its session knows it. Returns none if `apply` does.
+    /// Applies a command, unless its session shows that it is a retry. Returns `None` if `apply`
+    /// returns `None`, which means that the database has failed.
     ///
     /// # Errors
     /// This release does not know the command. Then nothing has changed.
@@ -233,7 +238,7 @@ impl Ledger {
 
         let mut has_failed = false;
         let reply = self.sessions.apply_once(at.index, sender, || {
-            // Only the node's own commands have neither a session nor a number.
+            // Only the node's own commands have neither a session nor a sequence number.
             if sender.numbers.session == 0 && sender.numbers.sequence == 0 {
                 self.version = self
                     .version
@@ -260,7 +265,7 @@ impl Ledger {
         self.applied = at;
     }
 
-    /// The records that differ from those of the last call, for a database of this cluster.
+    /// Sets the cluster id, and returns the records that have changed since the last call.
     pub(crate) fn changed_records(&mut self, cluster: ClusterId) -> Vec<Record> {
         self.cluster = cluster;
         let mut records = vec![Record {
@@ -287,17 +292,18 @@ impl Ledger {
 
 const NEWER_RELEASE: &str = "a newer release of the program has written it; start that release";
 
-/// No sessions, after this entry.
+/// Returns an empty session table at the index `applied`.
 pub(crate) fn no_sessions(applied: Index) -> SessionTable {
     SessionTable::new(SessionSettings::default(), applied)
 }
 
-/// The command with which a leader raises the version in force: the new one, little-endian.
+/// Encodes the command with which a leader upgrades the cluster version. Its payload is the new
+/// version, little-endian.
 pub(crate) fn raise_command(in_force: u16, version: u16) -> Bytes {
     own_command(in_force, &Bytes::copy_from_slice(&version.to_le_bytes()))
 }
 
-/// The version in a [`raise_command`], which the program must support.
+/// Decodes the version in an `upgrade_command`. Fails if the application does not support it.
 fn raised_version(command: &[u8], version_max: u16) -> Result<u16, ApplyError> {
     match command.try_into().map(u16::from_le_bytes) {
         Ok(version) if version <= version_max => Ok(version),

@@ -1,4 +1,4 @@
-//! What the tests of the formats share.
+//! Helpers for the unit tests of the formats: sample images, manifests and hex encoding.
 
 use std::io::Write;
 use std::sync::Arc;
@@ -7,7 +7,7 @@ use crate::Image;
 use crate::loan::{Lender, Loan};
 use crate::manifest::{FileEntry, Manifest};
 
-/// Lower-case hexadecimal digits.
+/// Formats bytes as lower-case hexadecimal digits.
 pub(crate) fn hex(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
@@ -17,7 +17,7 @@ pub(crate) fn entry(name: &str, bytes: u64) -> FileEntry {
     FileEntry { name, bytes }
 }
 
-/// An image of files with these names and this content. It is usable while the lender exists.
+/// Creates an image from file names and contents. It is usable until the revoker is dropped.
 pub(crate) fn image_of(files: &[(&str, &[u8])]) -> (Lender, Loan<Image>) {
     let mut image = Image::new();
     for (name, content) in files {

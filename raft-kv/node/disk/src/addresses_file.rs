@@ -20,23 +20,23 @@ use raft_node_replica::bootstrap::NodeAddresses;
 /// The content of the file `addresses`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SavedAddresses {
-    /// The last entry that the setting `cluster` has had for each node.
+    /// The address that the setting `cluster` has most recently listed for each node.
     pub listed: NodeAddresses,
     /// The addresses in the membership that a changed entry of `listed` replaces.
     pub replaced: NodeAddresses,
     /// The addresses that the membership has given to members since the node's start.
     pub adopted: BTreeSet<(NodeId, String)>,
-    /// Where each address with a host name has last led.
+    /// The socket address that each address with a host name has last resolved to.
     pub resolved: BTreeMap<String, SocketAddr>,
 }
 
 impl SavedAddresses {
-    /// The path of the file in a data directory.
+    /// Returns the path of the file `addresses` in a data directory.
     pub fn path(dir: &Path) -> PathBuf {
         dir.join("addresses")
     }
 
-    /// Reads the file. Returns `None` if it does not exist.
+    /// Reads the file `addresses`. Returns `None` if it does not exist.
     pub fn read(dir: &Path) -> io::Result<Option<Self>> {
         let text = match std::fs::read_to_string(Self::path(dir)) {
             Ok(text) => text,
@@ -50,7 +50,7 @@ impl SavedAddresses {
         }
     }
 
-    /// Replaces the file, atomically and durably.
+    /// Replaces the file `addresses`, atomically and durably.
     pub fn write(&self, files: &impl Files, dir: &Path) -> io::Result<()> {
         let path = Self::path(dir);
         let draft = path.with_extension("part");

@@ -1,4 +1,4 @@
-//! The interface between a node and its state, as far as that needs I/O.
+//! The traits through which a node loads, saves and scrubs the files of its backend.
 //!
 //! A snapshot may list *parts* that are in the files of the backend. This crate passes the list
 //! on, and never looks into it.
@@ -20,16 +20,17 @@ use crate::{DirectoryError, Progress, WatchedFiles};
 /// The files that a [`Backend`] keeps in an open data directory, on the file system `F`. Clones
 /// refer to the same files.
 pub trait BackendFiles<F: Files = WatchedFiles>: Clone + Send + 'static {
-    /// The backend that decides about these files.
+    /// The sans-I/O backend that manages these files.
     type Backend: Backend;
-    /// What each thread has, to do the jobs of the backend.
+    /// The per-thread worker that runs the jobs of the backend.
     type Worker: BackendWorker<Self::Backend, F>;
 
-    /// The kind of state. A new directory records it, and one of another kind is refused.
+    /// The kind of state machine. A new directory records it, and a directory of another kind is
+    /// rejected.
     const KIND: StateKind;
 
-    /// Opens the files with the settings of a backend, and removes what a crash has left. Damage is
-    /// no error.
+    /// Opens the files with the settings of a backend, and removes what a crash has left.
+    /// Corruption is not an error here.
     fn open(
         files: F,
         dir: &Path,
@@ -44,25 +45,26 @@ pub trait BackendFiles<F: Files = WatchedFiles>: Clone + Send + 'static {
         state: &mut <Self::Backend as Backend>::State,
     ) -> Result<(), LoadError>;
 
-    /// Gives the files to the backend, after its state is loaded. `log` is none unless the node
-    /// belongs to a cluster.
+    /// Attaches the files to the backend, after its state is loaded. `log` is `None` unless the
+    /// node belongs to a cluster.
     fn attach(
         &self,
         backend: &mut Self::Backend,
         log: Option<&FormedDisk>,
     ) -> Result<(), DirectoryError>;
 
-    /// Checks the files of a running node. The next [report](Backend::report) has the damaged ones.
+    /// Scrubs the backend's files on a running node. The next [report](Backend::report) lists the
+    /// corrupt files.
     fn check(&self, list: &<Self::Backend as Backend>::FileList, depth: CheckDepth<'_>);
 
     /// Creates the worker for a thread.
     fn worker(&self) -> Self::Worker;
 }
 
-/// Works on the files of a backend, on one thread. If `is_cancelled` returns true, long work ends
-/// early with an error.
+/// Runs the jobs of a backend on one thread. If `is_cancelled` returns true, long work ends early
+/// with an error.
 pub trait BackendWorker<B: Backend, F: Files>: Send + 'static {
-    /// Does a job. Returns none if it has no result.
+    /// Runs a job of the backend. Returns `None` if the job has no result.
     fn run(&mut self, job: B::Job, is_cancelled: &dyn Fn() -> bool) -> Option<WorkerResult<B>>;
 
     /// Writes a snapshot, with [`write_draft`](crate::snapshot::write_draft). It is durable with
@@ -75,28 +77,29 @@ pub trait BackendWorker<B: Backend, F: Files>: Send + 'static {
         is_cancelled: &dyn Fn() -> bool,
     ) -> Result<FinishedSnapshot, TakeError<B::JobResult>>;
 
-    /// Keeps the parts of these snapshots readable until the next call, also if newer snapshots
-    /// replace them.
+    /// Keeps the parts that the given snapshots list readable until the next call, even if newer
+    /// snapshots replace them.
     fn hold(&mut self, snapshots: &BTreeSet<SnapshotFile>);
 
     /// Reads the blocks that a member asks for, with [`pack`](raft_node_replica::fetch::pack).
     fn read_blocks(&self, request: &FetchRequest, object: B::Object) -> Bytes;
 }
 
-/// The state in a file.
+/// A reader for the encoded state in a snapshot or a backup.
 pub struct StateReader<'a, F: Files> {
-    /// The state is the one after this entry.
+    /// The last entry that the state includes.
     pub last: LogId,
     /// The encoded state. All of it must be read.
     pub content: &'a mut dyn Read,
     pub source: StateSource<F>,
-    /// Whether to end early with an error.
+    /// Returns true if loading should end early with an error.
     pub is_cancelled: &'a dyn Fn() -> bool,
 }
 
 /// The kind of file that a state is in.
 pub enum StateSource<F: Files> {
-    /// A snapshot in the data directory, with the list in its head.
+    /// A snapshot in the data directory. `parts` is the list in its head, which names the data in
+    /// the backend's files.
     Snapshot { parts: Option<Bytes> },
     /// The backup that a new cluster starts with. The state may keep `file`, to read large values
     /// from it until the first snapshot. `offset` is where the state begins in its payload.
@@ -109,10 +112,11 @@ pub enum StateSource<F: Files> {
 /// Why a state was not loaded.
 #[derive(Debug, thiserror::Error)]
 pub enum LoadError {
-    /// The next start repairs this.
+    /// The backend's files lack parts of the snapshot. The node repairs that at its next start.
     #[error(transparent)]
     MissingParts(Box<MissingParts>),
-    /// Parts are missing, but that could not be recorded. The next start tries again.
+    /// Parts of the snapshot are missing, and recording that on disk has failed. The next start
+    /// tries again.
     #[error(transparent)]
     Write(Failure),
     #[error(transparent)]
@@ -123,17 +127,17 @@ pub enum LoadError {
 #[derive(Debug, thiserror::Error)]
 #[error("{why}")]
 pub struct MissingParts {
-    /// What is missing, in words.
+    /// A description of the missing parts, for the error message.
     pub why: String,
-    /// The file that is gone, if no damaged one explains it.
+    /// The missing file, if no corrupt file explains the missing parts.
     pub absent_file: Option<FoundDamage>,
 }
 
-/// How much of the files a check looks at.
+/// How thoroughly a scrub examines the files.
 pub enum CheckDepth<'a> {
-    /// Only whether they still have their names.
+    /// Only check that the files still exist under their names.
     Names,
-    /// All their content, at this pace.
+    /// Read the whole content of the files, at the rate that the given progress tracker sets.
     Content(&'a mut dyn Progress),
 }
 
@@ -142,8 +146,8 @@ pub enum CheckDepth<'a> {
 pub enum TakeError<R> {
     /// The disk or the state machine has failed.
     Io(io::Error),
-    /// The backend can remove the cause, when it gets this result.
+    /// The backend can remove the cause of the failure, when it receives this job result.
     Backend(R),
-    /// The node cannot go on.
+    /// The failure is fatal, and the node must stop.
     Fatal(Fatal),
 }

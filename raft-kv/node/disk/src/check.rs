@@ -1,5 +1,5 @@
-//! Reads all files of a running node, to find damage before a restart or a client needs them. The
-//! node loop decides when.
+//! Scrubbing: reads all files of a running node, to find corruption before a restart or a client
+//! needs them. The node loop schedules the scrubs.
 
 use std::io::{self, ErrorKind, Read};
 use std::path::Path;
@@ -10,45 +10,46 @@ use raft_node_replica::{Backend, FoundDamage, convert};
 use crate::repair::describe;
 use crate::{BackendFiles, CheckDepth, NodeFiles, lacks_resources, members_file, system};
 
-/// A check pauses after this many bytes.
+/// The number of bytes that a scrub reads between two pauses.
 pub const BURST_BYTES: u64 = 1 << 20;
 
-/// What only the node loop knows about the files.
+/// The files that a scrub should find, according to the node loop.
 pub struct ExpectedFiles<B: Backend> {
-    /// The files that the backend knows.
+    /// The backend's list of its files.
     pub backend: B::FileList,
-    /// Whether the node has had the time to write the file `members`.
+    /// Whether the file `members` must exist, because the node has had the time to write it.
     pub has_members: bool,
 }
 
-/// What a check reports. The backend marks the damage of its files in its own lists instead.
+/// A scrub's result for one file. The backend records corruption of its own files in its own lists
+/// instead.
 pub enum Finding {
     Damage(FoundDamage),
     MembersIntact,
 }
 
-/// Counts what a check reads, and sets its pace.
+/// Counts the bytes and files that a scrub reads, and limits its rate.
 pub trait Progress {
-    /// May sleep. Returns whether to go on.
+    /// Counts bytes that were read, and may sleep to limit the rate. Returns whether to continue.
     fn add_bytes(&mut self, bytes: u64) -> bool;
 
     fn add_files(&mut self, files: u64);
 }
 
-/// Follows a check of all files.
+/// Receives the progress and the findings of a full scrub.
 pub trait CheckObserver: Progress {
     fn found(&mut self, finding: Finding);
 }
 
 impl<D: BackendFiles> NodeFiles<D> {
-    /// Reads all files in the directory, at the pace of the observer.
+    /// Scrubs all files in the directory, at the rate that the observer sets.
     pub fn check_all(
         &self,
         dir: &Path,
         expected: &ExpectedFiles<D::Backend>,
         observer: &mut impl CheckObserver,
     ) {
-        system::empty_cache(dir);
+        system::evict_page_cache(dir);
 
         let members = check_members(&self.files, dir, expected.has_members);
         observer.add_files(members.is_some().into());
@@ -56,9 +57,11 @@ impl<D: BackendFiles> NodeFiles<D> {
             observer.found(members_finding(checked));
         }
 
-        // The superblock, the segments and the snapshot.
+        // The log's files are the superblock, the segments and the snapshot.
         let log_files = 1 + self.reader.segment_files().len() + self.reader.snapshot().iter().len();
-        for found in check(&self.reader, &self.snapshots, |it| observer.add_bytes(it)) {
+        for found in check(&self.reader, &self.snapshots, |bytes| {
+            observer.add_bytes(bytes)
+        }) {
             observer.found(Finding::Damage(found));
         }
         observer.add_files(log_files as u64);
@@ -68,8 +71,8 @@ impl<D: BackendFiles> NodeFiles<D> {
     }
 }
 
-/// Reads the superblock, the segments and the snapshot, and returns the damage of each. `pace` is
-/// as for [`Reader::check`].
+/// Scrubs the superblock, the segments and the snapshot, and returns the corruption of each. `pace`
+/// limits the rate, as for [`Reader::check`].
 pub fn check<F: Files>(
     reader: &Reader<F>,
     snapshots: &Snapshots<F>,
@@ -80,10 +83,10 @@ pub fn check<F: Files>(
 
     if let Some(id) = reader.snapshot()
         && let Err(error) = read_snapshot(snapshots, &id, pace)
-        // Otherwise a newer snapshot has replaced it.
+        // The error does not count if a newer snapshot has replaced the file.
         && reader.snapshot() == Some(id)
     {
-        // The error's own advice is not for a node, which replaces the file by itself.
+        // Omit the advice in the error's message, because a node replaces the file by itself.
         let what = match error.downcast::<SnapshotReadError>() {
             Ok(error) => describe(&error.into()),
             Err(error) => error.to_string(),
@@ -93,11 +96,11 @@ pub fn check<F: Files>(
     found
 }
 
-/// The damaged file that an error of the log names, if it names one.
+/// Returns the corrupt file that an error of the log names, if it names one.
 pub(crate) fn damage_of_log(error: &OpenError) -> Option<FoundDamage> {
     let file = match error {
         OpenError::Io(failure) if lacks_resources(&failure.source) => return None,
-        // An error of the disk counts too: a bad sector usually causes one.
+        // An I/O error counts as corruption too, because a bad sector usually causes one.
         OpenError::Io(failure) => &failure.file,
         OpenError::Corrupt { file, .. } | OpenError::UnknownVersion { file, .. } => file,
         _ => return None,
@@ -106,7 +109,8 @@ pub(crate) fn damage_of_log(error: &OpenError) -> Option<FoundDamage> {
     Some(FoundDamage::in_log(file, describe(error)))
 }
 
-/// Reads the file `members`. Returns none if that shows neither damage nor an intact file.
+/// Verifies the file `members`. Returns `None` if the result is inconclusive: the file need not
+/// exist yet, or the process lacks resources.
 pub(crate) fn check_members<F: Files>(
     files: &F,
     dir: &Path,
@@ -130,7 +134,7 @@ pub(crate) fn check_members<F: Files>(
     Some(Err(FoundDamage::in_members(&file, what)))
 }
 
-/// The report for a result of [`check_members`].
+/// Converts a result of [`check_members`] into a finding.
 pub(crate) fn members_finding(checked: Result<(), FoundDamage>) -> Finding {
     match checked {
         Ok(()) => Finding::MembersIntact,

@@ -17,10 +17,13 @@ use raft_node_replica::wire::{self, DirectoryIdentity};
 use raft_node_replica::{Backend, FormedDisk, FoundDamage};
 use tracing::{info, warn};
 
+use crate::check::{check_members, damage_of_log};
+use crate::recovered::recovered;
 use crate::repair::{self, Found};
+use crate::space::space;
 use crate::{
-    BackendFiles, DirectoryError, LoadError, LoadedState, WatchedFiles, check, halt_file,
-    members_file, outputs_file, recovered, restored_state, snapshot, space, system, verify,
+    BackendFiles, DirectoryError, LoadError, LoadedState, WatchedFiles, halt_file, members_file,
+    outputs_file, restored_state, snapshot, system, verify,
 };
 
 /// An open data directory.
@@ -33,10 +36,11 @@ pub struct Directory<D, F: Files> {
     pub boot: Boot,
     /// Whether the directory was created from a backup.
     pub restored: bool,
+    /// The recovered Raft state. `None` if the node has not joined a cluster yet.
     pub disk: Option<FormedDisk>,
-    /// Whether this start has repaired damage.
+    /// Whether corruption was repaired while the directory was opened.
     pub repaired: bool,
-    /// The damaged files that this start has found, apart from those that the backend lists.
+    /// The corrupt files that were found at startup, apart from those that the backend lists.
     pub damage: Vec<FoundDamage>,
     /// The incomplete write that was removed from the end of the log, if there was one.
     pub trimmed: Option<TrimmedTail>,
@@ -53,10 +57,12 @@ pub fn open<D: BackendFiles>(
 ) -> Result<(Directory<D, WatchedFiles>, Option<LoadedState>), DirectoryError> {
     halt_file::check(dir)?;
 
-    // The start writes these files again, whether they are damaged or not.
-    let superblock = raft_log::check_superblock(files, dir).err();
-    let superblock = superblock.filter(|error| matches!(error, OpenError::Corrupt { .. }));
-    let members = check::check_members(files, dir, false).and_then(Result::err);
+    // Check the superblock and the file `members` first, because startup rewrites them whether they
+    // are corrupt or not.
+    let superblock = raft_log::check_superblock(files, dir)
+        .err()
+        .filter(|error| matches!(error, OpenError::Corrupt { .. }));
+    let members = check_members(files, dir, false).and_then(Result::err);
 
     let (mut directory, loaded) = load(
         files,
@@ -66,7 +72,7 @@ pub fn open<D: BackendFiles>(
         draw_incarnation(),
         backend,
     )?;
-    let superblock = superblock.as_ref().and_then(check::damage_of_log);
+    let superblock = superblock.as_ref().and_then(damage_of_log);
     directory
         .damage
         .extend(superblock.into_iter().chain(members));
@@ -84,7 +90,8 @@ pub fn open<D: BackendFiles>(
     Ok((directory, loaded))
 }
 
-/// Calls [`open_with`] and [`load_state`]. If they find damage, repairs it and calls them again.
+/// Opens a data directory with [`open_with`], and loads its state with [`load_state`]. If they find
+/// corruption, repairs it and retries.
 pub fn load<D: BackendFiles<F>, F: Files>(
     files: &F,
     dir: &Path,
@@ -93,7 +100,8 @@ pub fn load<D: BackendFiles<F>, F: Files>(
     incarnation: Incarnation,
     backend: &mut D::Backend,
 ) -> Result<(Directory<D, F>, Option<LoadedState>), DirectoryError> {
-    // If the state turns out to be damaged, `recover` can use what the log no longer needs.
+    // If the state turns out to be corrupt, `recover` can use the files that the log no longer
+    // needs.
     options.defers_cleanup = true;
 
     let draw = || incarnation;
@@ -120,7 +128,7 @@ pub fn load<D: BackendFiles<F>, F: Files>(
         let Some(damage) = Found::in_error(error) else {
             return loaded;
         };
-        // The repair of the log does not look at the backend, which may need a second one.
+        // A log repair does not look at the backend's files, which may need a second repair.
         let repairs_max = if damage.is_in_backend { 2 } else { 1 };
         if repairs >= repairs_max {
             return loaded;
@@ -136,7 +144,7 @@ pub fn load<D: BackendFiles<F>, F: Files>(
             &damage,
         )?;
         repairs += 1;
-        // The repair may have given up the snapshot.
+        // Reset the backend, because the repair may have discarded the snapshot.
         backend.install(backend.empty_state());
     }
 }
@@ -172,11 +180,13 @@ pub fn open_with<D: BackendFiles<F>, F: Files>(
 /// Whether the identity of a directory does not decode because another release has written it.
 #[must_use]
 pub fn is_other_version(error: &DecodeError) -> bool {
-    // The identity of another program can begin with any byte. A low one is probably a version.
+    // The identity of another application can begin with any byte. A low value is probably a format
+    // version.
     matches!(error, DecodeError::UnknownVersion { version, .. } if (1..b' ').contains(version))
 }
 
-/// Decodes the identity of a directory, which must be that of node `given` with this kind of state.
+/// Decodes the identity of a directory. Fails unless it belongs to node `given`, and has the state
+/// kind `kind`.
 pub(crate) fn decode_identity(
     blob: Vec<u8>,
     dir: &Path,
@@ -188,12 +198,12 @@ pub(crate) fn decode_identity(
         if is_other_version(&source) {
             DirectoryError::OtherVersion { dir, source }
         } else {
-            // Another program may use the same kind of log.
+            // Another application may use the same log format.
             DirectoryError::OtherProgram { dir, source }
         }
     })?;
 
-    // Its commands and files would be misread.
+    // The commands and files of another kind of state machine would be misread.
     if identity.kind != kind {
         return Err(DirectoryError::OtherKind {
             dir: dir.to_path_buf(),
@@ -213,7 +223,8 @@ pub(crate) fn decode_identity(
     Ok(identity)
 }
 
-/// Verifies the snapshot of a log. The error of a decoder does not tell damage from other content.
+/// Verifies the checksums of the log's snapshot, and returns the error if that fails. A decoding
+/// error alone does not distinguish corruption from foreign content.
 fn snapshot_damage<F: Files>(log: &Log<F>, dir: &Path) -> Option<DirectoryError> {
     let verified = log
         .snapshots()
@@ -225,7 +236,7 @@ fn snapshot_damage<F: Files>(log: &Log<F>, dir: &Path) -> Option<DirectoryError>
     })
 }
 
-/// Opens the log of a directory, which must have this identity unless it is new.
+/// Opens the log of a directory, which must have the given identity unless it is new.
 pub(crate) fn open_log<F: Files>(
     files: F,
     dir: &Path,
@@ -250,10 +261,11 @@ fn open_as<D: BackendFiles<F>, F: Files>(
     let (log, recovery) = open_log(files.clone(), dir, identity, options)?;
     let recorded_members = members_file::read(&files, dir);
     let recorded_outputs = outputs_file::read(&files, dir);
-    let data = D::open(files, dir, identity.incarnation, backend);
-    let data = data.map_err(|failure| DirectoryError::Open {
-        dir: dir.to_path_buf(),
-        source: OpenError::Io(failure),
+    let data = D::open(files, dir, identity.incarnation, backend).map_err(|failure| {
+        DirectoryError::Open {
+            dir: dir.to_path_buf(),
+            source: OpenError::Io(failure),
+        }
     })?;
 
     let reader = log.reader();
@@ -303,11 +315,12 @@ fn open_as<D: BackendFiles<F>, F: Files>(
     })
 }
 
-/// The settings of the log. The identity is set when the directory is opened.
+/// Returns the options for a node's log. The identity is set when the directory is opened.
 pub fn log_options(segment_bytes: u64) -> Options {
     let mut options = Options::default();
     options.segment_bytes = segment_bytes;
-    // A process may have many nodes that write little. Each then takes 1.5 MiB.
+    // Start with a small segment, because a process may run many nodes that write little. Each node
+    // then takes 1.5 MiB.
     options.first_segment_bytes = Some(512 << 10);
     options
 }
@@ -324,7 +337,7 @@ pub fn load_state<D: BackendFiles<F>, F: Files>(
     let mut restored = None;
 
     if directory.restored && disk.is_some() {
-        // A crash may have left the file.
+        // The cluster exists, but a crash may have left the file with the restored state.
         restored_state::remove(files, dir);
     } else if directory.restored {
         let mut state = backend.empty_state();
@@ -335,7 +348,7 @@ pub fn load_state<D: BackendFiles<F>, F: Files>(
     if let Some((file, _)) = disk.as_ref().and_then(|disk| disk.snapshot.as_ref()) {
         let mut state = backend.empty_state();
         let log = &directory.log;
-        // Nothing can cancel this, because the node has not started yet.
+        // Nothing can cancel the load, because the node has not started yet.
         snapshot::restore(&log.snapshots(), data, *file, &mut state, &|| false)
             .map_err(|error| not_loaded(error, file.last, log, dir))?;
         backend.install(state);
@@ -345,7 +358,7 @@ pub fn load_state<D: BackendFiles<F>, F: Files>(
     Ok(restored)
 }
 
-/// Explains why the snapshot at `last` was not loaded.
+/// Converts a failure to load the snapshot at `last` into a [`DirectoryError`] with its cause.
 fn not_loaded<F: Files>(error: LoadError, last: LogId, log: &Log<F>, dir: &Path) -> DirectoryError {
     if let Some(damage) = snapshot_damage(log, dir) {
         return damage;
@@ -358,7 +371,7 @@ fn not_loaded<F: Files>(error: LoadError, last: LogId, log: &Log<F>, dir: &Path)
             dir,
             source: OpenError::Io(failure),
         },
-        // The file is sound, but it holds the state of another program.
+        // The snapshot is intact, but holds the state of another application.
         LoadError::Io(source) if source.kind() == ErrorKind::Unsupported => {
             DirectoryError::OtherState { dir, source }
         }
@@ -370,7 +383,7 @@ fn not_loaded<F: Files>(error: LoadError, last: LogId, log: &Log<F>, dir: &Path)
 pub fn is_new(dir: &Path) -> Result<bool, DirectoryError> {
     match peek_identity(dir) {
         Ok(identity) => Ok(identity.is_none()),
-        // Opening the directory repairs it, or explains the damage.
+        // Opening the directory repairs or reports the corruption.
         Err(OpenError::Corrupt { .. }) => Ok(false),
         Err(OpenError::Io(failure)) if failure.is_bad_sector() => Ok(false),
         Err(source) => Err(DirectoryError::Open {
@@ -380,7 +393,7 @@ pub fn is_new(dir: &Path) -> Result<bool, DirectoryError> {
     }
 }
 
-/// Draws an incarnation for a new directory.
+/// Generates an incarnation for a new directory, from the time and random bits.
 pub fn draw_incarnation() -> Incarnation {
     // The keys of a `RandomState` come from the operating system.
     let random = RandomState::new().build_hasher().finish();

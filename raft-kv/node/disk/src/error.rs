@@ -1,4 +1,4 @@
-//! Why a data directory cannot be used.
+//! `DirectoryError`: the reasons why a node cannot use a data directory.
 
 use std::path::PathBuf;
 
@@ -22,12 +22,12 @@ pub enum DirectoryError {
         r#source: OpenError,
     },
     /// The data directory is corrupt, and was not repaired.
-    #[error("data directory {} is corrupt: {damage}. {why}", dir.display())]
+    #[error("data directory {} is corrupt: {corruption}. {why}", dir.display())]
     Damaged {
         /// The data directory.
         dir: PathBuf,
         /// The first corruption that was found.
-        damage: String,
+        corruption: String,
         /// Why there was no repair, and what to do.
         why: NoRepair,
     },
@@ -36,9 +36,9 @@ pub enum DirectoryError {
     OtherNode {
         /// The data directory.
         dir: PathBuf,
-        /// The node in the directory.
+        /// The id of the node that the directory belongs to.
         stored: NodeId,
-        /// The node that was started.
+        /// The id that the node was started with.
         given: NodeId,
     },
     /// The data directory belongs to a different kind of state machine. It is unchanged.
@@ -46,9 +46,9 @@ pub enum DirectoryError {
     OtherKind {
         /// The data directory.
         dir: PathBuf,
-        /// The kind in the directory.
+        /// The kind of state machine that the directory holds.
         stored: StateKind,
-        /// The kind of the node that was started.
+        /// The kind of state machine that the starting node runs.
         given: StateKind,
     },
     /// The directory has the format of an older or a newer release.
@@ -59,7 +59,7 @@ pub enum DirectoryError {
         /// The cause.
         r#source: DecodeError,
     },
-    /// The directory contains the log of another program.
+    /// The directory contains the log of another application.
     #[error("data directory {} holds a log of another program: {source}; choose another directory", dir.display())]
     OtherProgram {
         /// The data directory.
@@ -85,7 +85,7 @@ pub enum DirectoryError {
         dir: PathBuf,
         /// The last entry in the snapshot.
         last: LogId,
-        /// What is missing.
+        /// The parts of the snapshot that the backend's files lack.
         r#source: Box<MissingParts>,
     },
     /// The state machine does not support the state in the snapshot, or the database does not

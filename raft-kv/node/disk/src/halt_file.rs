@@ -1,8 +1,8 @@
 //! The file `halted`, which keeps a node from starting after a split brain.
 //!
-//! The cluster has gone on without this node's history. The directory may hold the only copy of
+//! The cluster has continued without this node's history. The directory may hold the only copy of
 //! acknowledged writes, so the node must neither serve nor overwrite it. Only an operator removes
-//! the file. Its name alone decides, and its content is the reason, as text for people.
+//! the file. Its existence alone halts the node, and its content is the reason, in plain text.
 
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
@@ -12,15 +12,15 @@ use tracing::warn;
 
 use crate::DirectoryError;
 
-/// The path of the file in a data directory. It may not exist.
+/// Returns the path of the file `halted` in a data directory. The file may not exist.
 pub fn path(dir: &Path) -> PathBuf {
     dir.join("halted")
 }
 
-/// Creates the file, durably.
+/// Writes the file `halted` durably, with the reason as its content.
 pub fn write(dir: &Path, reason: &str) -> io::Result<()> {
     let file = OsFiles.create(&path(dir))?;
-    // A full disk may still take an empty file.
+    // An empty file halts the node too, and a full disk may still allow one.
     if let Err(error) = file.write_all_at(format!("{reason}\n").as_bytes(), 0) {
         warn!(%error, "cannot record why this node has halted");
     }
@@ -29,12 +29,12 @@ pub fn write(dir: &Path, reason: &str) -> io::Result<()> {
     OsFiles.sync_dir(dir)
 }
 
-/// Refuses a directory that has the file, or that may have it.
+/// Fails if the directory has the file `halted`, or if its absence cannot be confirmed.
 pub(crate) fn check(dir: &Path) -> Result<(), DirectoryError> {
     match path(dir).try_exists() {
         Ok(true) => {}
         Ok(false) => return Ok(()),
-        // Opening the log explains this mistake better.
+        // Opening the log gives a better error for a path that is not a directory.
         Err(error) if error.kind() == ErrorKind::NotADirectory => return Ok(()),
         Err(error) => {
             return Err(DirectoryError::Open {

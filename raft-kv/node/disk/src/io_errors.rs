@@ -1,13 +1,14 @@
-//! What an error of the operating system says about the disk.
+//! Classifies I/O errors: a full disk, or a process that lacks file descriptors or memory.
 
 use std::io::{self, ErrorKind};
 
 use crate::system;
 
-/// Whether the process has too many open files, or no memory. That says nothing about the disk.
+/// Whether an error means that the process has too many open files, or no memory. Such an error
+/// says nothing about the disk.
 pub fn lacks_resources(error: &io::Error) -> bool {
     let code = error.raw_os_error();
-    code.is_some_and(|code| system::NO_RESOURCES.contains(&code))
+    code.is_some_and(|code| system::RESOURCE_EXHAUSTION_CODES.contains(&code))
 }
 
 /// Whether an error means that the disk is full.

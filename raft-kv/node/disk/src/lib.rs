@@ -1,14 +1,15 @@
-//! Does the file work that the replica of a node orders. It also opens, checks, repairs and
+//! Performs the disk I/O that the replica of a node requests. It also opens, scrubs, repairs and
 //! restores the data directory.
 //!
-//! This crate is internal. Programs use `raft-node` or `raft-kv`.
+//! This crate is internal. Applications use `raft-node` or `raft-kv`.
 //!
-//! Its functions wait for the disk, and start no threads. A node calls them from threads of its
+//! Its functions block on disk I/O, and start no threads. A node calls them from threads of its
 //! own, and the simulator calls them directly.
 //!
-//! - [`open`] opens a directory, repairs it if it is damaged, and loads its state.
+//! - [`open`] opens a directory, repairs it if it is corrupt, and loads its state.
 //! - [`Worker`] runs the jobs of the replica, such as those on [`snapshot`] files.
-//! - [`NodeFiles`] checks the files of a running node, and [`verify`] those of a stopped one.
+//! - [`NodeFiles`] scrubs the files of a running node.
+//! - [`verify`] finds the corrupt files of a stopped node.
 //! - [`restore_with`] creates a directory from a backup.
 //! - [`BackendFiles`] loads and saves the state of a backend.
 
@@ -59,7 +60,7 @@ pub use names::{DirectoryLost, NodeFiles, OpenedDirectory};
 pub use predecessors::{Predecessors, parse_cluster_id};
 pub use recovered::{DiskError, recovered};
 pub use repair::{NoRepair, safe_metadata};
-pub use restore::{INDEX_JUMP, NotRestored, Restored, restore_successor, restore_with};
+pub use restore::{INDEX_JUMP, NotRestored, RestoreParams, Restored, restore_with};
 pub use restored_state::LoadedState;
 pub use space::{DiskSpace, file_system_bytes, free_bytes, space};
 pub use watched_files::{Call, ThreadRole, Waits, WatchedFile, WatchedFiles};

@@ -4,7 +4,7 @@ use raft_core::{FetchJob, Index};
 use raft_log::{Files, ReadError, Reader};
 use raft_node_replica::{Backend, DiskEvent, FoundDamage, convert};
 
-/// Reads log entries. Returns none if they were truncated or compacted since the request.
+/// Reads log entries. Returns no entries if they were truncated or compacted since the request.
 pub fn fetch<F: Files, B: Backend>(
     reader: &Reader<F>,
     job: FetchJob,
@@ -31,7 +31,7 @@ pub fn fetch<F: Files, B: Backend>(
 
     // The reader only limits the number of bytes.
     records.retain(|record| record.index <= job.to.0);
-    let entries = convert::entries(records);
-    let entries = entries.map_err(|error| format!("cannot decode a log entry: {error}"))?;
+    let entries =
+        convert::entries(records).map_err(|error| format!("cannot decode a log entry: {error}"))?;
     Ok(DiskEvent::Fetched { id, entries })
 }

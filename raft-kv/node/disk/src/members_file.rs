@@ -1,5 +1,5 @@
-//! The file `members`: a copy of the newest committed membership. A node whose log and snapshot are
-//! damaged still knows from it whom to ask for a repair, and who was removed.
+//! The file `members`: a copy of the newest committed membership. It tells a node whose log and
+//! snapshot are corrupt which members to ask for a repair, and which members were removed.
 //!
 //! # Format
 //!
@@ -17,18 +17,19 @@ use raft_node_machine::wire;
 
 pub const NAME: &str = "members";
 const DRAFT_NAME: &str = "members.part";
-/// The halves do not share a page, because a disk loses whole pages.
+/// The alignment of the file's two halves. They must not share a page, because a disk loses whole
+/// pages.
 const PAGE_BYTES: usize = 4096;
-/// No membership needs a larger file.
+/// The most bytes that are read from the file `members`. No valid file is larger.
 const FILE_BYTES_MAX: u64 = 1 << 20;
 
-/// The recorded membership, with its index. None if the file is missing, or both halves are
-/// damaged.
+/// Returns the recorded membership, with its log index. Returns `None` if the file is missing, or
+/// both halves are corrupt.
 pub fn read<F: Files>(files: &F, dir: &Path) -> Option<(Index, Membership)> {
     read_halves(files, dir).ok()?.into_iter().flatten().next()
 }
 
-/// Describes the damage of the file, if either half has any.
+/// Describes the corruption of the file `members`. Returns `None` if both halves are intact.
 ///
 /// # Errors
 /// The file cannot be opened.
@@ -69,8 +70,8 @@ fn decode(mut half: Bytes) -> Option<(Index, Membership)> {
     }
 }
 
-/// Records a committed membership, unless the file has a later one. The same one is written again,
-/// because one half may be damaged.
+/// Records a committed membership, unless the file has a later one. An equal membership is written
+/// again, because one half may be corrupt.
 pub fn write<F: Files>(
     files: &F,
     dir: &Path,

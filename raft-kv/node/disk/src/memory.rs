@@ -1,4 +1,4 @@
-//! The files of a state that has nothing but its snapshot.
+//! `MemoryFiles`: the backend files of an in-memory state machine, whose only file is its snapshot.
 
 use std::collections::BTreeSet;
 use std::convert::Infallible;
@@ -53,7 +53,7 @@ impl<M: StateMachine, F: Files> BackendFiles<F> for MemoryFiles<M> {
         Ok(())
     }
 
-    /// The node checks the snapshot itself.
+    /// Does nothing, because the node scrubs the snapshot itself.
     fn check(&self, (): &(), _: CheckDepth<'_>) {}
 
     fn worker(&self) -> Self {
@@ -68,8 +68,7 @@ impl<M: StateMachine, F: Files> BackendWorker<MemoryBackend<M>, F> for MemoryFil
         is_cancelled: &dyn Fn() -> bool,
     ) -> Option<WorkerResult<MemoryBackend<M>>> {
         let at = scan.index();
-        let scanned = catch_panic(|| scan.run(is_cancelled));
-        let scanned = scanned.map_err(|error| error.to_string());
+        let scanned = catch_panic(|| scan.run(is_cancelled)).map_err(|error| error.to_string());
         Some(WorkerResult::Backend((at, scanned)))
     }
 
@@ -82,7 +81,7 @@ impl<M: StateMachine, F: Files> BackendWorker<MemoryBackend<M>, F> for MemoryFil
     ) -> Result<FinishedSnapshot, TakeError<(Index, Result<Scanned, String>)>> {
         let draft = write_draft(snapshots, head.snapshot.last, is_cancelled, |out| {
             out.write_all(&encode_snapshot_head(head))?;
-            // The state machine may be a user's code. Its panic must not end this thread.
+            // The state machine may be application code, whose panic must not end this thread.
             catch_panic(|| image.write_to(out))
         });
 

@@ -1,7 +1,7 @@
-//! Checks that the data directory and its files are still there.
+//! Detects that the data directory or one of its files was deleted or moved while the node runs.
 //!
-//! A node can use its open files after another program has deleted them, but the next start would
-//! not find them. So such a file counts as damaged, and the node replaces it while it still can.
+//! A node can use its open files after another process has deleted them, but the next start would
+//! not find them. So a deleted file counts as corrupt, and the node replaces it while it still can.
 
 use std::fs::File;
 use std::io::ErrorKind;
@@ -13,11 +13,12 @@ use raft_node_replica::{Backend, DiskEvent, FoundDamage, convert};
 use crate::check::{check_members, members_finding};
 use crate::{BackendFiles, CheckDepth, ExpectedFiles, Finding, WatchedFiles, system};
 
-/// Tells whether the data directory was deleted or replaced. The log writes to open files, so
-/// writes succeed until it needs a new one.
+/// Detects that the data directory was deleted or replaced. The log writes to open files, so its
+/// writes succeed until it needs a new file.
 pub struct OpenedDirectory {
     path: PathBuf,
-    /// A file that never changes its name. While it is open, no other file gets its inode.
+    /// The log's superblock, which is never renamed. While it is open, no other file gets its
+    /// inode.
     superblock: File,
 }
 
@@ -40,7 +41,8 @@ impl OpenedDirectory {
         }
     }
 
-    /// A failure to write or read the log. A lost directory is the better reason.
+    /// Returns the event for a failure to write or read the log. If the directory is lost, the
+    /// event reports that as the cause instead.
     pub fn failed<B: Backend>(&self, why: String) -> DiskEvent<B> {
         if self.is_lost() {
             DiskEvent::DirectoryLost(self.path.clone())
@@ -50,11 +52,11 @@ impl OpenedDirectory {
     }
 }
 
-/// The data directory was deleted or replaced. Has its path.
+/// The error that the data directory at this path was deleted or replaced.
 #[derive(Debug)]
 pub struct DirectoryLost(pub PathBuf);
 
-/// The files of a running node.
+/// Handles to all files of a running node, for scrubbing.
 #[derive(Clone)]
 pub struct NodeFiles<D> {
     pub files: WatchedFiles,
@@ -65,7 +67,7 @@ pub struct NodeFiles<D> {
 }
 
 impl<D: BackendFiles> NodeFiles<D> {
-    /// Checks that all files still have their names.
+    /// Checks that no file was deleted or moved, and reports each file that was.
     pub fn check_names(
         &self,
         dir: &OpenedDirectory,
@@ -80,7 +82,7 @@ impl<D: BackendFiles> NodeFiles<D> {
             report(Finding::Damage(found));
         }
 
-        // This file is small enough to read it each time.
+        // The file `members` is small enough to be read completely each time.
         if let Some(checked) = check_members(&self.files, &dir.path, expected.has_members) {
             report(members_finding(checked));
         }
@@ -94,7 +96,7 @@ impl<D: BackendFiles> NodeFiles<D> {
         let lost = segments.filter(|path| {
             let opened = self.files.open_read(path);
             opened.is_err_and(|error| error.kind() == ErrorKind::NotFound)
-                // Otherwise it was compacted meanwhile.
+                // A segment that was compacted meanwhile is not lost.
                 && self.reader.segment_files().contains(path)
         });
         lost.map(|path| {
@@ -108,7 +110,7 @@ impl<D: BackendFiles> NodeFiles<D> {
         let Err(SnapshotReadError::Missing { file }) = self.snapshots.open(&id) else {
             return None;
         };
-        // Otherwise a newer snapshot has replaced it.
+        // A snapshot that a newer one has replaced meanwhile is not lost.
         (self.reader.snapshot() == Some(id)).then(|| {
             let what = format!("{}: it was deleted or moved", file.display());
             FoundDamage::in_snapshot(convert::snapshot_file(id), what)

@@ -19,9 +19,9 @@ use raft_node_replica::{Backend, LogEnd, ObjectToRead};
 
 use crate::BackendWorker;
 
-/// No part of a snapshot file is longer.
+/// The maximum size of a block of a snapshot file.
 const PART_BYTES_MAX: u32 = 4096;
-/// About how many bytes of entries are read at once.
+/// The approximate number of bytes of log entries that are read at once.
 const ENTRY_BYTES: usize = 256 << 10;
 
 pub(crate) struct ObjectReader<F: Files> {
@@ -30,11 +30,12 @@ pub(crate) struct ObjectReader<F: Files> {
     snapshots: Snapshots<F>,
     /// The announced snapshots. They stay readable when newer ones replace them.
     held: BTreeMap<SnapshotFile, SnapshotReader<F>>,
-    /// What the files had when the log ended there.
+    /// The cached scan of the readable entries and snapshots, with the end of the log at the time
+    /// of the scan.
     remains: Option<(LogEnd, Remains<F>)>,
 }
 
-/// The blocks for a response.
+/// The blocks that were read for the response to a fetch request.
 pub(crate) struct ReadBlocks {
     pub(crate) blocks: Bytes,
     /// Why a block of a snapshot file could not be read.
@@ -52,7 +53,8 @@ impl<F: Files> ObjectReader<F> {
         }
     }
 
-    /// Keeps a snapshot open. If it cannot be opened, this node has no copy.
+    /// Keeps a snapshot open for other members. If it cannot be opened, this node has no copy to
+    /// serve.
     pub(crate) fn hold(&mut self, file: SnapshotFile) {
         if let Ok(reader) = self.snapshots.open(&snapshot_id(file)) {
             self.held.insert(file, reader);
@@ -95,7 +97,8 @@ impl<F: Files> ObjectReader<F> {
         ReadBlocks { blocks, error }
     }
 
-    /// Scans the files, unless that was done before.
+    /// Returns the readable entries and snapshots in the files. Scans the files unless a scan is
+    /// cached.
     fn remains(&mut self, log_end: LogEnd) -> Option<&Remains<F>> {
         if self.remains.is_none() {
             let scanned = Remains::scan(self.files.clone(), &self.dir);
@@ -112,7 +115,8 @@ impl<F: Files> ObjectReader<F> {
         error: &mut Option<String>,
     ) -> Bytes {
         let id = snapshot_id(file);
-        // A repair has asked for the inventory before. Other requests are not worth a scan.
+        // A repair has asked for the inventory before, so a scan is cached. Other requests are not
+        // worth a scan.
         if let Some(log_end) = log_end
             && self.remains.is_some()
         {
@@ -164,7 +168,7 @@ impl<F: Files> ObjectReader<F> {
         // accept the first blocks of another file, and no later ones would fit them.
         let has_no_other_file = |remains: &&Remains<F>| {
             let mut known = remains.snapshots();
-            known.retain(|it| it.index == id.index && it.term == id.term);
+            known.retain(|other| other.index == id.index && other.term == id.term);
             known.is_empty() || known.contains(&id)
         };
         let remains = self.remains(log_end).filter(has_no_other_file);
@@ -174,7 +178,7 @@ impl<F: Files> ObjectReader<F> {
             let length = block.minor.min(PART_BYTES_MAX) as usize;
             let part = copies
                 .as_ref()
-                .and_then(|it| it.read_part(block.major, length));
+                .and_then(|copies| copies.read_part(block.major, length));
             let Some(part) = part else {
                 return false;
             };
@@ -192,7 +196,8 @@ impl<F: Files> ObjectReader<F> {
         let mut has_changed = false;
         let blocks = pack(request, |block, out| {
             let index = block.major;
-            let find = |ahead: &[OwnedRecord]| ahead.binary_search_by_key(&index, |it| it.index);
+            let find =
+                |ahead: &[OwnedRecord]| ahead.binary_search_by_key(&index, |record| record.index);
             if find(&ahead).is_err() && remains.contains(RecordId { index, term }) {
                 ahead = remains.read(RecordId { index, term }, ENTRY_BYTES);
                 has_changed |= ahead.is_empty();
@@ -216,21 +221,28 @@ impl<F: Files> ObjectReader<F> {
 
 fn inventory<F: Files>(remains: &Remains<F>) -> Inventory {
     // The newest entries matter most.
-    let runs = remains.runs().into_iter().rev().take(INVENTORY_MAX / 2);
-    let runs = runs.map(|run| EntryRun {
-        term: run.term,
-        first: run.first,
-        last: run.last,
-        term_before: run.term_before,
-    });
+    let runs = remains
+        .runs()
+        .into_iter()
+        .rev()
+        .take(INVENTORY_MAX / 2)
+        .map(|run| EntryRun {
+            term: run.term,
+            first: run.first,
+            last: run.last,
+            term_before: run.term_before,
+        });
 
-    let snapshots = remains.snapshots().into_iter().take(INVENTORY_MAX / 2);
-    let snapshots = snapshots.map(|id| ListedSnapshot {
-        index: id.index,
-        term: id.term,
-        bytes: id.bytes,
-        checksum: id.checksum,
-    });
+    let snapshots = remains
+        .snapshots()
+        .into_iter()
+        .take(INVENTORY_MAX / 2)
+        .map(|id| ListedSnapshot {
+            index: id.index,
+            term: id.term,
+            bytes: id.bytes,
+            checksum: id.checksum,
+        });
 
     Inventory {
         runs: runs.collect(),

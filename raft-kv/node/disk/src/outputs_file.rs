@@ -1,6 +1,7 @@
-//! The file `outputs`: the hashes with which the next start compares its replay of the log.
+//! The file `outputs`: hashes of command outputs, which the next start compares with its replay of
+//! the log.
 //!
-//! It is overwritten in place and never synced, so it costs a command nothing, and needs no free
+//! The file is overwritten in place and never synced, so it delays no command, and needs no free
 //! space. If it is missing or torn, the replay is not compared. Release 0.1.0 ignores it.
 //!
 //! # Format
@@ -22,10 +23,10 @@ use raft_log::{FileHandle, Files};
 use raft_node_replica::wire::{RecordedOutputs, decode_recorded_outputs, encode_recorded_outputs};
 use tracing::warn;
 
-/// No record needs a larger file.
+/// The most bytes that are read from the file `outputs`. No valid record is larger.
 const FILE_BYTES_MAX: u64 = 1 << 20;
 
-/// The path of the file in a data directory. It may not exist.
+/// Returns the path of the file `outputs` in a data directory. The file may not exist.
 pub fn path(dir: &Path) -> PathBuf {
     dir.join("outputs")
 }

@@ -17,17 +17,17 @@ use raft_node_replica::bootstrap::NodeAddresses;
 #[derive(Clone, Debug, Default)]
 pub struct Predecessors {
     pub clusters: BTreeSet<ClusterId>,
-    /// Where their nodes ran at the time of the backup.
+    /// The addresses of the retired clusters' nodes at the time of the backup.
     pub nodes: NodeAddresses,
 }
 
 impl Predecessors {
-    /// The path of the file in a data directory. It may not exist.
+    /// Returns the path of the file `predecessors` in a data directory. The file may not exist.
     pub fn path(dir: &Path) -> PathBuf {
         dir.join("predecessors")
     }
 
-    /// Reads the file. Without it, there are no predecessors.
+    /// Reads the file `predecessors`. If it is missing, there are no predecessors.
     pub fn read(dir: &Path) -> io::Result<Self> {
         let mut predecessors = Self::default();
         let text = match std::fs::read_to_string(Self::path(dir)) {
@@ -55,7 +55,7 @@ impl Predecessors {
         Ok(predecessors)
     }
 
-    /// Creates the file, durably.
+    /// Writes the file `predecessors` durably.
     pub(crate) fn write(&self, files: &impl Files, dir: &Path) -> io::Result<()> {
         let mut text = String::new();
         for cluster in &self.clusters {

@@ -15,9 +15,9 @@ pub enum DiskError {
     /// A stored value cannot be decoded.
     #[error("{what} does not decode: {source}")]
     Decode {
-        /// The stored value.
+        /// The name of the value that cannot be decoded.
         what: &'static str,
-        /// What is wrong with it.
+        /// The decoding error.
         r#source: DecodeError,
     },
     /// The log is inconsistent: it has only some of the values that a node always writes together.

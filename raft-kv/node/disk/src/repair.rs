@@ -1,5 +1,6 @@
-//! Repairs a damaged data directory, so that the node can start with what is left. The core's
-//! claim keeps the cluster safe until other nodes have sent the rest.
+//! Repairs a corrupt data directory, so that the node can start with the readable part of its log.
+//! The node keeps voting as if it had the lost entries (its *claim*), which keeps the cluster safe
+//! until other nodes have sent them again.
 
 use std::path::Path;
 
@@ -13,7 +14,8 @@ use raft_node_replica::{FormedDisk, encode_fallback};
 use tracing::warn;
 
 use crate::directory::decode_identity;
-use crate::{DirectoryError, DiskError, members_file, recovered};
+use crate::recovered::recovered;
+use crate::{DirectoryError, DiskError, members_file};
 
 /// Why a corrupt data directory was not repaired.
 #[derive(Debug, thiserror::Error)]
@@ -63,18 +65,18 @@ impl NoRepair {
     }
 }
 
-/// Damage that a start has found.
+/// Corruption that was found while the data directory was opened.
 pub(crate) struct Found {
-    /// The place and the kind, in words.
+    /// The location and the kind of the corruption, for messages.
     what: String,
     /// Whether a whole file is missing.
     is_missing: bool,
-    /// Whether the backend lacks parts of the snapshot. Then that counts as damaged.
+    /// Whether the backend lacks parts of the snapshot. The snapshot then counts as corrupt.
     pub(crate) is_in_backend: bool,
 }
 
 impl Found {
-    /// None if the error has another cause.
+    /// Extracts the corruption from an error. Returns `None` if the error has another cause.
     pub(crate) fn in_error(error: &DirectoryError) -> Option<Self> {
         match error {
             DirectoryError::Open {
@@ -88,7 +90,7 @@ impl Found {
                 ),
                 is_in_backend: false,
             }),
-            // A bad sector is damage too, and a repair can read the rest of the file. Other I/O
+            // A bad sector is corruption too, and a repair can read the rest of the file. Other I/O
             // errors say nothing about the content.
             DirectoryError::Open {
                 source: OpenError::Io(failure),
@@ -108,7 +110,7 @@ impl Found {
     }
 }
 
-/// Repairs the directory of node `id`, in which opening has found damage.
+/// Repairs the directory of node `id`, after opening it has found corruption.
 pub(crate) fn repair<F: Files>(
     files: F,
     dir: &Path,
@@ -117,11 +119,11 @@ pub(crate) fn repair<F: Files>(
     options: Options,
     found: &Found,
 ) -> Result<(), DirectoryError> {
-    let damage = &found.what;
+    let description = &found.what;
     let is_missing = found.is_missing;
     let refused = |why| DirectoryError::Damaged {
         dir: dir.to_path_buf(),
-        damage: damage.clone(),
+        corruption: description.clone(),
         why,
     };
     let repair_bytes = |salvage: &Salvage<F>| salvage.bytes + options.segment_bytes;
@@ -148,12 +150,12 @@ pub(crate) fn repair<F: Files>(
         cluster,
         hard_state,
     } = fallback.metadata;
-    let kept = kept(&salvage);
+    let kept = last_readable_entry(&salvage);
     let bytes = repair_bytes(&salvage);
     let has_lost_last_write = salvage.has_lost_last_write;
 
-    // A script that omits a file does so on all nodes. After their repairs, none of them could
-    // lead, and putting the file back would not help.
+    // Do not repair a missing file: a faulty script may have omitted it on all nodes. After their
+    // repairs, none of them could lead, and putting the file back would not help.
     if is_missing && hard_state.claim.is_some() {
         return Err(refused(NoRepair::FileMissing { kept }));
     }
@@ -167,11 +169,12 @@ pub(crate) fn repair<F: Files>(
         None if !has_lost_last_write => "no entry is lost, and the node has repaired them",
         _ => "the node will ask the others for the entries that it has lost",
     };
-    warn!(dir = %dir.display(), %kept, "found corrupt files; {outcome}. Check the disk. The first error: {damage}");
+    warn!(dir = %dir.display(), %kept, "found corrupt files; {outcome}. Check the disk. The first error: {description}");
     Ok(())
 }
 
-/// The member that the directory belongs to, which must be node `id` with this kind of state.
+/// Returns the member that the directory belongs to. Fails unless that is node `id`, with the state
+/// kind `kind`.
 fn member<F: Files>(
     salvage: &Salvage<F>,
     dir: &Path,
@@ -185,22 +188,25 @@ fn member<F: Files>(
     })
 }
 
-/// Decides with which metadata the node starts, and checks that it can.
+/// Chooses the metadata with which the node starts after the repair. Fails if a repair is unsafe.
 fn plan<F: Files>(
     salvage: &mut Salvage<F>,
     me: MemberId,
     recorded_members: Option<(Index, Membership)>,
 ) -> Result<Fallback, NoRepair> {
-    let metadata = safe_metadata(salvage).map_err(NoRepair::failed)?;
-    let metadata = metadata.ok_or(NoRepair::VotesLost)?;
+    let metadata = safe_metadata(salvage)
+        .map_err(NoRepair::failed)?
+        .ok_or(NoRepair::VotesLost)?;
     let disk = salvaged(salvage, metadata).map_err(NoRepair::failed)?;
 
     let is_only_voter = match fallback(salvage).map_err(NoRepair::failed)? {
         Some(fallback) => fallback.is_only_voter,
-        // The readable part of the log may end before the cluster grew. The file `members` tells.
+        // The readable part of the log may end before the cluster grew, so also consult the file
+        // `members`.
         None => {
-            let readable = disk.and_then(|disk| disk.newest_membership());
-            let readable = readable.map(|(at, membership)| (at.index, membership));
+            let readable = disk
+                .and_then(|disk| disk.newest_membership())
+                .map(|(at, membership)| (at.index, membership));
             let known = readable.into_iter().chain(recorded_members);
             let newest = known.max_by_key(|(at, _)| *at);
             newest.is_some_and(|(_, newest)| newest.is_only_voter(me))
@@ -209,7 +215,7 @@ fn plan<F: Files>(
 
     // No other node has the lost entries. Unchanged files leave all options to the operator.
     if is_only_voter && (metadata.hard_state.claim.is_some() || salvage.has_lost_last_write) {
-        let kept = kept(salvage);
+        let kept = last_readable_entry(salvage);
         return Err(NoRepair::OnlyVoter { kept });
     }
     Ok(Fallback {
@@ -218,7 +224,7 @@ fn plan<F: Files>(
     })
 }
 
-fn kept<F: Files>(salvage: &Salvage<F>) -> LogId {
+fn last_readable_entry<F: Files>(salvage: &Salvage<F>) -> LogId {
     LogId::new(salvage.kept.index, salvage.kept.term)
 }
 
@@ -234,7 +240,8 @@ fn decode(metadata: &[u8]) -> Result<Metadata, DiskError> {
     decoded.map_err(|source| DiskError::Decode { what, source })
 }
 
-/// The metadata with which a node breaks no promise of its damaged log. None if there is none.
+/// Returns metadata whose term, vote and claim keep every promise that the corrupt log has made.
+/// Returns `None` if the files do not show which votes the node has cast.
 pub fn safe_metadata<F: Files>(salvage: &Salvage<F>) -> Result<Option<Metadata>, DiskError> {
     let mut metadata = match &salvage.end {
         End::Known {
@@ -253,15 +260,15 @@ pub fn safe_metadata<F: Files>(salvage: &Salvage<F>) -> Result<Option<Metadata>,
                 return Ok(None);
             };
 
-            // Earlier metadata has the claim of every repair. That of a survey may be lost here, but
-            // the next survey makes up for it.
+            // Earlier metadata has the claim of every repair. The claim of a survey may be lost
+            // here, but the next survey makes up for it.
             let earlier = salvage
                 .recovery
                 .metadata
                 .as_deref()
                 .map(decode)
                 .transpose()?;
-            metadata.hard_state.claim = earlier.and_then(|it| it.hard_state.claim);
+            metadata.hard_state.claim = earlier.and_then(|earlier| earlier.hard_state.claim);
 
             let last = LogId::new(last.index, last.term);
             metadata.hard_state = metadata.hard_state.after_damage(last);
@@ -274,8 +281,8 @@ pub fn safe_metadata<F: Files>(salvage: &Salvage<F>) -> Result<Option<Metadata>,
     };
 
     let state = &mut metadata.hard_state;
-    let kept = kept(salvage);
-    // What is left is as up to date as the claim, so the log itself refuses the same candidates.
+    let kept = last_readable_entry(salvage);
+    // If the readable log is as up to date as the claim, the log alone rejects the same candidates.
     if state.claim.is_some_and(|claim| claim <= kept) {
         state.claim = None;
     }
@@ -288,7 +295,7 @@ pub fn safe_metadata<F: Files>(salvage: &Salvage<F>) -> Result<Option<Metadata>,
     Ok(Some(metadata))
 }
 
-/// What a repair with this metadata would leave.
+/// Returns the Raft state that a repair with the given metadata would leave.
 fn salvaged<F: Files>(
     salvage: &mut Salvage<F>,
     metadata: Metadata,
@@ -300,7 +307,7 @@ fn salvaged<F: Files>(
     })
 }
 
-/// Says where the damage is, without the advice of the log.
+/// Describes the location and the kind of corruption, without the advice in the log's own message.
 pub(crate) fn describe(error: &OpenError) -> String {
     match error {
         OpenError::Corrupt { file, what, .. } if what.affects_whole_file() => {

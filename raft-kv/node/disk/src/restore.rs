@@ -11,14 +11,14 @@ use raft_node_replica::wire::DirectoryIdentity;
 
 use crate::{DirectoryError, Predecessors, restored_state};
 
-/// The least increase of the log index: 2⁴⁰. This is more than a cluster applies in thirty years at
-/// a thousand commands per second.
+/// The minimum by which a restore increases the log index: 2⁴⁰. This is more than a cluster applies
+/// in thirty years at a thousand commands per second.
 pub const INDEX_JUMP: u64 = 1 << 40;
 
 /// The result of [`restore_with`]. `B` is a [`BackupContent::Summary`].
 #[derive(Clone, Debug)]
 pub struct Restored<B> {
-    /// The backup.
+    /// The summary of the backup that was restored.
     pub backup: B,
     /// The initial state of the new cluster.
     pub state: RestoredState,
@@ -39,36 +39,42 @@ pub enum NotRestored {
     Directory(#[from] DirectoryError),
 }
 
-/// Creates the data directory of one node. It is complete and durable when this returns. After a
-/// crash, the node refuses to start with the incomplete directory.
+/// The parameters of [`restore_with`]: the node to create, and its new cluster.
+pub struct RestoreParams<'a> {
+    /// The id of the node that will own the data directory.
+    pub node_id: u64,
+    /// The incarnation of the new data directory.
+    pub incarnation: Incarnation,
+    /// The settings of the new log.
+    pub log_options: raft_log::Options,
+    /// The initial members of the new cluster.
+    pub initial_members: &'a NodeAddresses,
+    /// The clusters that the new cluster retires, if any.
+    pub predecessors: Option<&'a Predecessors>,
+    /// How much the revision increases, which must not be 0. The log index increases by the same
+    /// amount, but at least by [`INDEX_JUMP`].
+    pub jump: u64,
+}
+
+/// Creates the data directory of one node from a backup. The directory is complete and durable when
+/// this returns. If a crash leaves it incomplete, the node does not start with it.
 ///
 /// # Errors
 /// See [`NotRestored`].
 pub fn restore_with<F: Files, C: BackupContent>(
     files: &F,
     dir: &Path,
-    node: (u64, Incarnation),
-    log: raft_log::Options,
     backup: Backup<C>,
-    initial_members: &NodeAddresses,
-    jump: u64,
+    params: RestoreParams<'_>,
 ) -> Result<Restored<C::Summary>, NotRestored> {
-    restore_successor(files, dir, node, log, backup, (initial_members, None), jump)
-}
-
-/// Like [`restore_with`], but also records the clusters that the new one retires.
-///
-/// # Errors
-/// See [`NotRestored`].
-pub fn restore_successor<F: Files, C: BackupContent>(
-    files: &F,
-    dir: &Path,
-    (id, incarnation): (u64, Incarnation),
-    log: raft_log::Options,
-    backup: Backup<C>,
-    (initial_members, predecessors): (&NodeAddresses, Option<&Predecessors>),
-    jump: u64,
-) -> Result<Restored<C::Summary>, NotRestored> {
+    let RestoreParams {
+        node_id,
+        incarnation,
+        log_options,
+        initial_members,
+        predecessors,
+        jump,
+    } = params;
     if jump == 0 {
         return Err(JumpTooFar { jump }.into());
     }
@@ -80,8 +86,8 @@ pub fn restore_successor<F: Files, C: BackupContent>(
         mut state,
     } = backup;
 
-    // Log indexes serve as ids, as for sessions. Those that the old cluster gave after the backup
-    // must not be used again.
+    // Log indexes serve as ids, for example of sessions. The indexes that the old cluster has
+    // assigned after the backup must not be reused.
     let at = file.last.index.0.checked_add(jump.max(INDEX_JUMP));
     let at = Index(at.ok_or(JumpTooFar { jump })?);
     let revision = state.start_new_cluster(at, jump)?;
@@ -92,14 +98,22 @@ pub fn restore_successor<F: Files, C: BackupContent>(
         initial_members: initial_members.clone(),
     };
     let identity = DirectoryIdentity {
-        node: NodeId(id),
+        node: NodeId(node_id),
         incarnation,
         restored: true,
         kind: state.kind(),
     };
-    let place = (&head, at.0);
+    let start = (&head, at.0);
     let image = state.to_snapshot();
-    let restored = restored_state::create(files, dir, &identity, log, place, image, predecessors)?;
+    let restored = restored_state::create(
+        files,
+        dir,
+        &identity,
+        log_options,
+        start,
+        image,
+        predecessors,
+    )?;
 
     Ok(Restored {
         backup: summary,

@@ -19,9 +19,9 @@ use raft_node_replica::{Backend, convert};
 use crate::directory::open_log;
 use crate::{BackendFiles, DirectoryError, LoadError, Predecessors, StateReader, StateSource};
 
-/// The name of the file. The log ignores it.
+/// The name of the file with the restored state. The log ignores this file.
 const NAME: &str = "restored.state";
-/// The name while the file is being written.
+/// The temporary name of the file with the restored state, while it is being written.
 const UNFINISHED_NAME: &str = "restored.state.part";
 /// Size of the buffers for reading and writing.
 const BUFFER_BYTES: usize = 256 << 10;
@@ -57,10 +57,10 @@ pub fn create<F: Files>(
         });
     }
 
-    // The open log locks the directory until the file has its final name.
+    // The open log locks the directory until the state file has its final name.
     let (log, _) = open_log(files.clone(), dir, identity, options)?;
 
-    // The log of the new cluster begins after this entry, in the first term.
+    // The log of the new cluster begins after the entry `last`, which is in the first term.
     let last = LogId {
         index: raft_core::Index(index),
         term: Raft::BOOTSTRAP_ENTRY.term,
@@ -74,7 +74,7 @@ pub fn create<F: Files>(
     if let Some(predecessors) = predecessors {
         predecessors.write(files, dir).map_err(failed)?;
     }
-    let file = write(files, dir, (head, last), image).map_err(failed)?;
+    let file = write(files, dir, head, last, image).map_err(failed)?;
     log.close()
         .map_err(|error| failed(io::Error::other(error)))?;
     Ok(RestoredState {
@@ -86,10 +86,11 @@ pub fn create<F: Files>(
 fn write<F: Files>(
     files: &F,
     dir: &Path,
-    (head, last): (&RestoredStateHead, LogId),
+    head: &RestoredStateHead,
+    last: LogId,
     image: StateSnapshot,
 ) -> io::Result<wire::SnapshotFile> {
-    // Renamed at the end, so that a file with the final name is always complete.
+    // The file is renamed at the end, so that a file with the final name is always complete.
     let path = dir.join(UNFINISHED_NAME);
     let out = Appending {
         file: files.create(&path)?,
@@ -138,7 +139,8 @@ pub(crate) fn load<D: BackendFiles<F>, F: Files>(
     read(reader, other, data, state).map_err(|source| unreadable(dir, source))
 }
 
-/// Takes two readers of the file.
+/// Decodes the restored state from `reader` into `state`. `backend_reader` is a second reader of
+/// the same file, which the backend may keep.
 fn read<D: BackendFiles<F>, F: Files>(
     reader: SnapshotReader<F>,
     other: SnapshotReader<F>,
@@ -146,7 +148,7 @@ fn read<D: BackendFiles<F>, F: Files>(
     state: &mut <D::Backend as Backend>::State,
 ) -> io::Result<LoadedState> {
     let file = convert::snapshot_file(reader.id());
-    // The limit counts the bytes of the head.
+    // The remaining limit of `take` tells how many bytes the head has.
     let mut reader = io::BufReader::with_capacity(BUFFER_BYTES, reader).take(u64::MAX);
     let RestoredStateHead {
         source_cluster: _,
@@ -168,7 +170,7 @@ fn read<D: BackendFiles<F>, F: Files>(
         other => io::Error::other(other),
     })?;
 
-    // Only an attempt to read more shows whether this is the end.
+    // Only an attempt to read more shows whether the backend has consumed the whole file.
     let left = io::copy(&mut reader.take(1), &mut io::sink())?;
     if left > 0
         || file.last.index <= source.last.index
@@ -186,19 +188,19 @@ fn read<D: BackendFiles<F>, F: Files>(
 fn unreadable(dir: &Path, source: io::Error) -> DirectoryError {
     let dir = dir.to_path_buf();
     match source.kind() {
-        // The file is sound, so another restore would not help.
+        // The file is intact, so another restore would not help.
         io::ErrorKind::Unsupported => DirectoryError::OtherState { dir, source },
         _ => DirectoryError::RestoredState { dir, source },
     }
 }
 
-/// The path of the file in a data directory. It may not exist.
+/// Returns the path of the file `restored.state` in a data directory. The file may not exist.
 pub fn path(dir: &Path) -> PathBuf {
     dir.join(NAME)
 }
 
-/// Removes the file after the log has marked the snapshot that was made from it. If this fails, a
-/// later start removes it.
+/// Removes the file `restored.state`, after the log has marked the snapshot that was made from it.
+/// If the removal fails, a later start retries it.
 pub fn remove<F: Files>(files: &F, dir: &Path) {
     match files.remove(&path(dir)) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => {
@@ -208,7 +210,7 @@ pub fn remove<F: Files>(files: &F, dir: &Path) {
     }
 }
 
-/// Appends to a file.
+/// Implements `Write` for a file handle, by appending at a tracked offset.
 struct Appending<H: FileHandle> {
     file: H,
     offset: u64,

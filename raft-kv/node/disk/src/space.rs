@@ -1,4 +1,4 @@
-//! Measures the data directory.
+//! Measures the size of the data directory, and the free space of its file system.
 
 use std::fs::DirEntry;
 use std::path::Path;
@@ -33,7 +33,8 @@ pub fn file_system_bytes(dir: &Path) -> Option<u64> {
     system::file_system_bytes(dir)
 }
 
-/// Includes subdirectories, such as that of a database, but follows no links.
+/// Returns the total size of the files in a directory. Includes subdirectories, such as the
+/// database's, but follows no symbolic links.
 fn size_of_files(dir: &Path) -> u64 {
     // Files can disappear while this runs, so errors are ignored.
     let entries = std::fs::read_dir(dir).into_iter().flatten().flatten();
@@ -58,7 +59,7 @@ mod tests {
         assert_eq!(space(dir.path()).used_bytes, 9);
     }
 
-    /// An alert would take 0 for a full disk.
+    /// Reporting 0 instead would trigger an alert for a full disk.
     #[test]
     fn free_space_that_cannot_be_measured_is_unknown() {
         let dir = tempfile::tempdir().unwrap();

@@ -1,4 +1,5 @@
-//! Finds all damaged files in the directory of a stopped node, and says what to do about them.
+//! Finds all corrupt files in the data directory of a stopped node, and determines what a repair
+//! would need.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -12,7 +13,7 @@ pub use raft_node_replica::FoundDamage;
 use crate::check::{check_members, damage_of_log};
 use crate::{DirectoryError, members_file, restored_state, safe_metadata};
 
-/// What an intact log says about the other files.
+/// Facts from an intact log that are needed to verify the other files.
 #[derive(Debug)]
 pub struct IntactLog {
     /// Whether the node has certainly written the file `members`.
@@ -21,36 +22,37 @@ pub struct IntactLog {
     pub has_one_voter: bool,
 }
 
-/// The damage in the files of a backend.
+/// The corruption in the files of a backend.
 #[derive(Debug, Default)]
 pub struct BackendFindings {
-    /// One for each file.
+    /// The corruption of each corrupt file.
     pub files: Vec<FoundDamage>,
-    /// Whether a file is damaged of which it is unknown whether a start needs it.
+    /// Whether a corrupt file may contain parts of the snapshot, which the node needs to start.
     pub may_lack_parts: bool,
     /// Whether parts of the snapshot cannot be read.
     pub lacks_parts: bool,
-    /// Whether that is because a whole file is missing.
+    /// Whether parts of the snapshot are unreadable because a whole file is missing.
     pub lacks_file: bool,
 }
 
-/// The damage in a directory.
+/// The corruption in a data directory, and what a repair would need.
 #[derive(Debug, Default)]
 pub struct Findings {
-    /// One for each file. Those of the log come first.
+    /// The corruption of each corrupt file. The log's files come first.
     pub files: Vec<FoundDamage>,
-    /// Whether a file that the node needs is missing, or is not its own.
+    /// Whether a file that the node needs is missing, or belongs to another directory.
     pub lacks_file: bool,
-    /// Whether a start may need entries or a snapshot of other nodes.
+    /// Whether a repair at startup may need entries or a snapshot from other nodes.
     pub needs_others: bool,
-    /// Whether the state that a restore has written is damaged.
+    /// Whether the state that a restore has written is corrupt.
     pub is_restored_state_damaged: bool,
-    /// Whether no other voter has a copy.
+    /// Whether the cluster has a single voter, so that no other voter has a copy of the data.
     pub has_one_voter: bool,
 }
 
 impl Findings {
-    /// Reads all other files, after the log and the backend have verified theirs.
+    /// Combines the verification results of the log and of the backend, and verifies the remaining
+    /// files.
     #[must_use]
     pub fn of(
         inspection: &Inspection,
@@ -106,7 +108,7 @@ impl Findings {
     }
 }
 
-/// The damaged files of a directory that has failed to open with this error.
+/// Lists the corrupt files of a directory that has failed to open with `error`.
 pub(crate) fn damage_at_start<F: Files>(
     files: &F,
     dir: &Path,
@@ -115,10 +117,12 @@ pub(crate) fn damage_at_start<F: Files>(
     match error {
         DirectoryError::Open { source, .. } => {
             let inspection = Inspection::open_with(files.clone(), dir);
-            let others = inspection.map(|it| it.damaged_files()).unwrap_or_default();
+            let others = inspection
+                .map(|inspection| inspection.damaged_files())
+                .unwrap_or_default();
             one_for_each_file([source].into_iter().chain(&others))
         }
-        // The backend will list its damaged files, but not the missing ones.
+        // The backend will list its corrupt files, but not the missing ones.
         DirectoryError::MissingParts { source, .. } => Vec::from_iter(source.absent_file.clone()),
         _ => Vec::new(),
     }
@@ -128,8 +132,8 @@ pub(crate) fn damage_at_start<F: Files>(
 fn loses_nothing(salvage: Result<Salvage, OpenError>) -> bool {
     let metadata = salvage
         .ok()
-        .filter(|it| !it.has_lost_last_write)
-        .and_then(|it| safe_metadata(&it).ok().flatten());
+        .filter(|salvage| !salvage.has_lost_last_write)
+        .and_then(|salvage| safe_metadata(&salvage).ok().flatten());
     metadata.is_some_and(|metadata| metadata.hard_state.claim.is_none())
 }
 
@@ -140,10 +144,13 @@ fn one_for_each_file<'a>(errors: impl Iterator<Item = &'a OpenError>) -> Vec<Fou
         let what = error.without_advice();
         Some(FoundDamage { what, ..found })
     });
-    found.filter(|it| names.insert(it.name.clone())).collect()
+    found
+        .filter(|corruption| names.insert(corruption.name.clone()))
+        .collect()
 }
 
-/// Whether a start refuses to repair this, because the operator may have the right file.
+/// Whether the error is about a missing or foreign file. A node does not repair that at startup,
+/// because the operator may have the right file.
 fn is_missing_or_foreign(error: &OpenError) -> bool {
     matches!(
         error,

@@ -1,8 +1,8 @@
-//! The file system of a running node. All its threads use their files through this one type, so no
-//! thread can hide that its disk hangs, or that a sync has failed.
+//! `WatchedFiles`: the file system of a running node, which detects disk stalls and failed syncs.
+//! All threads of the node use their files through this type, so neither can go unnoticed.
 //!
-//! It watches single calls of the operating system. A task that takes long consists of many calls
-//! that return, so it does not count as hanging.
+//! Each system call is timed separately. A long task consists of many calls that return, so it does
+//! not count as a stall.
 
 use std::cell::Cell;
 use std::fmt;
@@ -16,16 +16,16 @@ use raft_log::files::OsDirectory;
 use raft_log::{FileHandle, Files, OsFiles};
 use raft_node_replica::Lane;
 
-/// What a thread uses the files for. It decides whether requests wait for its calls.
+/// What a thread uses the files for. The role determines whether its system calls block requests.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ThreadRole {
-    /// Writes the log.
+    /// The thread that writes the Raft log.
     Log,
-    /// Runs the jobs of a lane.
+    /// A worker thread, which runs the jobs of one lane.
     Worker(Lane),
-    /// Checks the files or their names.
+    /// A thread that scrubs the files, or checks that they still exist.
     Check,
-    /// Any other thread. These read for commands, clients or followers.
+    /// Any other thread. Such threads read for commands, clients or followers.
     Reader,
 }
 
@@ -38,13 +38,14 @@ thread_local! {
 }
 
 impl ThreadRole {
-    /// Gives this role to the current thread.
+    /// Assigns this role to the current thread.
     pub fn assume(self) {
         ROLE.set(self);
     }
 }
 
-/// The file system. Clones share what they know.
+/// The operating system's file system, with tracking of running system calls and failed syncs.
+/// Clones share the tracked state.
 #[derive(Clone, Debug, Default)]
 pub struct WatchedFiles(Arc<Shared>);
 
@@ -56,45 +57,46 @@ struct Shared {
 
 #[derive(Debug, Default)]
 struct State {
-    /// The calls in progress, at most one for each thread. Empty slots are used again.
+    /// The system calls in progress, at most one for each thread. Empty slots are reused.
     calls: Vec<Option<Call>>,
     failure: Option<String>,
 }
 
-/// A call of the operating system that has not returned yet.
+/// A system call that has not returned yet.
 #[derive(Clone, Debug)]
 pub struct Call {
     verb: &'static str,
     path: Arc<Path>,
     thread: Thread,
     role: ThreadRole,
-    /// Its age.
+    /// How long the call has been running, in ticks.
     pub ticks: u32,
-    /// The part of its age in which requests have waited for it.
+    /// For how many consecutive ticks the call has blocked requests.
     held_ticks: u32,
 }
 
-/// How long the calls in progress have taken.
+/// The longest durations among the system calls in progress.
 #[derive(Debug, Default)]
 pub struct Waits {
     pub oldest: Option<Call>,
-    /// The longest time for which one of them has held up requests.
+    /// The longest time for which a running system call has blocked requests, in ticks.
     pub held_ticks: u32,
 }
 
-/// Dropping this ends a call.
+/// A guard that tracks a system call as running until it is dropped.
 struct Running {
     files: WatchedFiles,
     slot: usize,
 }
 
-/// An open file.
+/// An open file whose system calls are tracked by [`WatchedFiles`].
 pub struct WatchedFile {
     file: File,
-    /// The name with which it was opened.
+    /// The path with which the file was opened.
     path: Arc<Path>,
     files: WatchedFiles,
-    /// It comes after `file`, so it is dropped when that is closed.
+    /// Tracks the `close` system call. This field follows `file`, so it is dropped after the file
+    /// is closed.
     closing: Option<Running>,
 }
 
@@ -107,13 +109,13 @@ impl fmt::Display for Call {
 }
 
 impl WatchedFiles {
-    /// Never poisoned, because no code panics while it holds the lock.
+    /// Locks the state. The mutex is never poisoned, because no code panics while holding it.
     fn state(&self) -> MutexGuard<'_, State> {
         self.0.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Adds time to the calls in progress. `holds_requests` says whether requests wait for the
-    /// thread with this role.
+    /// Adds `ticks` to the age of the system calls in progress. `blocks_requests` says whether
+    /// requests wait for a thread with the given role.
     ///
     /// The caller counts the time, because a pause of the whole process must not count.
     pub fn advance(&self, ticks: u32, holds_requests: impl Fn(ThreadRole) -> bool) -> Waits {
@@ -134,7 +136,7 @@ impl WatchedFiles {
         }
     }
 
-    /// Describes the first sync that has failed. The node must stop then.
+    /// Returns the error of the first sync that has failed, if any. The node must stop then.
     pub fn failed_sync(&self) -> Option<&String> {
         self.0.failed_sync.get()
     }
@@ -149,7 +151,7 @@ impl WatchedFiles {
         self.state().failure.take()
     }
 
-    /// Runs a call of the operating system that uses this path.
+    /// Runs and tracks a system call on `path`. `verb` names the operation in messages.
     pub fn watch<T>(&self, verb: &'static str, path: &Path, call: impl FnOnce() -> T) -> T {
         let _running = self.begin(verb, path.into());
         call()
@@ -166,7 +168,11 @@ impl WatchedFiles {
         };
 
         let calls = &mut self.state().calls;
-        let slot = match calls.iter_mut().enumerate().find(|(_, it)| it.is_none()) {
+        let slot = match calls
+            .iter_mut()
+            .enumerate()
+            .find(|(_, slot)| slot.is_none())
+        {
             Some((slot, empty)) => {
                 *empty = Some(call);
                 slot
@@ -180,8 +186,8 @@ impl WatchedFiles {
         Running { files, slot }
     }
 
-    /// Runs a sync. After one has failed, all fail: the kernel may have dropped any written page,
-    /// and reports that only once.
+    /// Runs and tracks a sync. After one sync has failed, all later syncs fail: the kernel may have
+    /// dropped any written page, and reports that only once.
     fn sync(&self, path: Arc<Path>, sync: impl FnOnce() -> io::Result<()>) -> io::Result<()> {
         if let Some(why) = self.failed_sync() {
             return Err(io::Error::other(format!("an earlier sync failed: {why}")));
@@ -242,7 +248,8 @@ impl Files for WatchedFiles {
         self.watch("rename", from, || OsFiles.rename(from, to))
     }
 
-    /// Most callers continue after a failure, although the disk would fill up.
+    /// Removes a file, and reports a failure to the node. Most callers ignore the error, although
+    /// the disk would fill up.
     fn remove(&self, file: &Path) -> io::Result<()> {
         let removed = self.watch("remove", file, || OsFiles.remove(file));
         removed.inspect_err(|error| {
@@ -288,7 +295,7 @@ impl FileHandle for WatchedFile {
 }
 
 impl Drop for WatchedFile {
-    /// Closing a file may wait for the disk too.
+    /// Tracks the `close` system call, which may block on disk I/O too.
     fn drop(&mut self) {
         self.closing = Some(self.files.begin("close", self.path.clone()));
     }
@@ -328,7 +335,7 @@ mod tests {
         assert_eq!((waits.oldest.unwrap().ticks, waits.held_ticks), (105, 5));
     }
 
-    /// F-L8.
+    /// Covers F-L8: a sync is never trusted after an earlier one has failed.
     #[test]
     fn a_failed_sync_is_final() {
         let files = WatchedFiles::default();

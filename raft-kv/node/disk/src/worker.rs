@@ -1,5 +1,5 @@
-//! Does the jobs that wait for the disk: on snapshots, on the files of the backend, and repairs.
-//! A node has a thread for each lane, and the simulator calls [`Worker::run`] directly.
+//! `Worker`: runs the replica's jobs that block on disk I/O, for snapshots, the backend's files and
+//! repairs. A node has a thread for each lane, and the simulator calls [`Worker::run`] directly.
 
 use std::collections::BTreeSet;
 use std::io::ErrorKind;
@@ -18,9 +18,10 @@ use crate::object_reader::{ObjectReader, ReadBlocks};
 use crate::snapshot::{self, Receiver};
 use crate::{BackendFiles, BackendWorker, LoadError, TakeError, members_file, outputs_file};
 
-/// Does the jobs of one thread, in their order.
+/// Runs the disk jobs of one thread, in order.
 pub struct Worker<D: BackendFiles<F>, F: Files> {
-    /// Dropped first, while `snapshots` still keeps the directory locked.
+    /// The backend's worker. It is dropped first, while `snapshots` still keeps the directory
+    /// locked.
     backend: D::Worker,
     snapshots: Snapshots<F>,
     data: D,
@@ -35,7 +36,7 @@ pub struct Worker<D: BackendFiles<F>, F: Files> {
 }
 
 impl<B: Backend, D: BackendFiles<F, Backend = B>, F: Files> Worker<D, F> {
-    /// `dir` is the data directory on `disk`.
+    /// Creates a worker for the data directory `dir` on the file system `disk`.
     pub fn new(snapshots: Snapshots<F>, data: D, disk: F, dir: &Path) -> Self {
         Self {
             reader: ObjectReader::new(disk.clone(), dir, snapshots.clone()),
@@ -50,8 +51,8 @@ impl<B: Backend, D: BackendFiles<F, Backend = B>, F: Files> Worker<D, F> {
         }
     }
 
-    /// Does a job. Returns none if it has no result. If `is_cancelled` returns true, a long job
-    /// ends early with an error.
+    /// Runs a job. Returns `None` if the job has no result. If `is_cancelled` returns true, a long
+    /// job ends early with an error.
     pub fn run(
         &mut self,
         job: WorkerJob<B>,
@@ -124,7 +125,8 @@ impl<B: Backend, D: BackendFiles<F, Backend = B>, F: Files> Worker<D, F> {
         })
     }
 
-    /// A failure needs no retry, because the next record replaces this one.
+    /// Writes the file `outputs`. A failure needs no retry, because the next write replaces the
+    /// whole record.
     fn record_outputs(&mut self, outputs: &RecordedOutputs) {
         let written = outputs_file::write(&self.disk, &self.dir, outputs);
         if let Err(error) = &written
@@ -167,11 +169,11 @@ impl<B: Backend, D: BackendFiles<F, Backend = B>, F: Files> Worker<D, F> {
         match snapshot::restore(&self.snapshots, &self.data, file, &mut state, is_cancelled) {
             Ok(()) => WorkerResult::Restored { last, state },
             Err(LoadError::MissingParts(missing)) => WorkerResult::PartsLost(missing.why),
-            // The next start tries the repair again, so this must not keep the node down.
+            // The next start tries the repair again, so this failure must not keep the node down.
             Err(LoadError::Write(failure)) => {
                 WorkerResult::PartsLost(format!("parts of the snapshot are missing, and {failure}"))
             }
-            // The file is sound, so neither another disk nor another node would help.
+            // The snapshot is intact, so neither another disk nor another node would help.
             Err(LoadError::Io(error)) if error.kind() == ErrorKind::Unsupported => {
                 let why = error.to_string();
                 WorkerResult::Fatal(Fatal::OtherState { last, why })
@@ -182,13 +184,14 @@ impl<B: Backend, D: BackendFiles<F, Backend = B>, F: Files> Worker<D, F> {
 
     fn verify(&self, file: SnapshotFile) -> WorkerResult<B> {
         let reader = self.snapshots.open(&convert::snapshot_id(file));
-        let sound = reader.and_then(SnapshotReader::verify);
-        let sound = sound.map_err(|error| error.to_string());
+        let sound = reader
+            .and_then(SnapshotReader::verify)
+            .map_err(|error| error.to_string());
         WorkerResult::Verified { file, sound }
     }
 
-    /// The parts come first. A snapshot is removed before them, so if it can still be opened, they
-    /// are held.
+    /// Keeps a snapshot and its parts readable for other members. The parts are held first: a
+    /// snapshot is removed before its parts, so if it can still be opened, its parts are held.
     fn hold(&mut self, file: SnapshotFile) {
         self.held.insert(file);
         self.backend.hold(&self.held);
@@ -202,7 +205,7 @@ impl<B: Backend, D: BackendFiles<F, Backend = B>, F: Files> Worker<D, F> {
     }
 }
 
-/// Logs results that an operator may want to know. `took` is the time of the job.
+/// Logs the job results that an operator may want to know. `elapsed` is the duration of the job.
 pub fn log_result<B: Backend>(result: &WorkerResult<B>, took: Duration) {
     let took_ms = || u64::try_from(took.as_millis()).unwrap_or(u64::MAX);
     match result {

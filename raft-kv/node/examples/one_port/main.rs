@@ -80,14 +80,15 @@ async fn count(
     }
 }
 
-/// Connects `raft-cli` to a node. It gives this process one socket as standard input and output.
+/// Relays between `raft-cli` and a node. `raft-cli` passes one socket to this process as its
+/// standard input and output.
 async fn relay(address: &str, secret: &str) -> Result<()> {
     let cli = std::io::stdin().as_fd().try_clone_to_owned()?;
     let cli = std::os::unix::net::UnixStream::from(cli);
     cli.set_nonblocking(true)?;
 
     let mut node = tunnel::open(address, secret).await?;
-    // An error only says that one side has left.
+    // A copy error only means that one side has disconnected.
     let _ = tokio::io::copy_bidirectional(&mut UnixStream::from_std(cli)?, &mut node).await;
     Ok(())
 }

@@ -2,7 +2,8 @@
 //!
 //! A node stops if its process can open no more files, and `axum::serve` accepts any number of
 //! connections. Here, a connection beyond the limit closes the oldest one. If it had to wait
-//! instead, silent strangers could keep the other nodes out. Tunnels do not count, and stay open.
+//! instead, idle unauthenticated clients could keep the other nodes out. Tunnels do not count, and
+//! stay open.
 
 use std::collections::VecDeque;
 
@@ -14,10 +15,11 @@ use hyper_util::service::TowerToHyperService;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinHandle;
 
-/// Keep this well below `ulimit -n`, which is 256 on some systems.
+/// The maximum number of open connections. Keep it well below `ulimit -n`, which is 256 on some
+/// systems.
 pub(crate) const CONNECTIONS_MAX: usize = 128;
 
-/// Never returns.
+/// Accepts and serves HTTP connections forever.
 pub(crate) async fn serve(mut port: TcpListener, app: Router) {
     let mut connections: VecDeque<JoinHandle<()>> = VecDeque::new();
     loop {
@@ -36,7 +38,8 @@ pub(crate) async fn serve(mut port: TcpListener, app: Router) {
     }
 }
 
-/// Returns when the connection ends, or becomes a tunnel. Its errors concern only the caller.
+/// Serves one connection until it ends or becomes a tunnel. Errors are ignored, because they affect
+/// only the remote client.
 async fn serve_connection(socket: TcpStream, app: Router) {
     let _ = socket.set_nodelay(true);
     let service = TowerToHyperService::new(app);

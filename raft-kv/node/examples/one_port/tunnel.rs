@@ -1,6 +1,6 @@
 //! Tunnels between the nodes, as HTTP requests that are upgraded.
 //!
-//! A secret proves that the caller is one of our nodes. Plain HTTP reveals it to any program that
+//! A secret proves that the caller is one of our nodes. Plain HTTP reveals it to any process that
 //! listens on the port. So use HTTPS between machines, and on a machine with other users.
 
 use std::error::Error;

@@ -1,4 +1,4 @@
-//! How the cluster looks from this node: for the status page.
+//! Collects the status of all members, for the status page.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -17,19 +17,20 @@ use tokio::time::Instant;
 use super::handler::BoxFuture;
 use super::health;
 
-/// How long the members may take to answer, as in `raft-cli status`.
+/// How long the members may take to respond, as in `raft-cli status`.
 const ASK_MAX: Duration = Duration::from_millis(900);
-/// How long an attempt to connect may take: less than [`ASK_MAX`], so that the page can say why
-/// there was no answer.
+/// The timeout of a connection attempt. It is less than [`REQUEST_TIMEOUT`], so that the page can
+/// say why a member did not respond.
 const CONNECT_MAX: Duration = Duration::from_millis(750);
 
-/// Makes a client in this process, with these endpoints. None if that is not possible.
+/// A function that creates a client in this process for the given endpoints. Returns `None` if that
+/// is not possible.
 type Connect = dyn Fn(Vec<String>, Options) -> Option<Box<dyn AnyClient>> + Send + Sync;
 
-/// A client of any protocol. A member that does not answer must not hold up the page, so each
-/// call ends after [`ASK_MAX`].
+/// A client whose protocol type is erased. A member that does not respond must not hold up the
+/// page, so each call ends after [`REQUEST_TIMEOUT`].
 trait AnyClient: Send + Sync {
-    /// The status of all members. `own` is the address and the status of this node.
+    /// Fetches the status of all members. `own` is the address and the status of this node.
     fn ask_members(&self, own: (String, NodeStatus)) -> BoxFuture<Overview>;
 
     /// Tries a linearizable read at the leader.
@@ -51,10 +52,10 @@ impl<P: Protocol> AnyClient for Client<P> {
     }
 }
 
-/// Converts a member for the web UI, which shows only the text of an error.
+/// Erases the application's error type from a member. The web UI shows only the text of an error.
 fn without_protocol<E: AppError>(member: Member<E>) -> Member {
     let in_words = |state: EndpointState<E>| match state {
-        // Only this one has advice of its own: to start the node.
+        // Only `Unreachable` is kept, because it has advice of its own: to start the node.
         EndpointState::Unreachable(why) => EndpointState::Unreachable(why),
         other => EndpointState::Error(RequestError::NotNow(other.to_string().into())),
     };
@@ -68,51 +69,53 @@ fn without_protocol<E: AppError>(member: Member<E>) -> Member {
 
 /// Asks the members of the cluster for their status.
 pub struct Members {
-    /// Where this node listens.
+    /// The address on which this node listens.
     pub(super) local_addr: SocketAddr,
-    /// The nodes in `--cluster`.
+    /// The addresses of the nodes in `--cluster`, by node id.
     initial_members: BTreeMap<u64, String>,
     connect: Box<Connect>,
-    /// Made for the first page. None if there is no address to ask.
+    /// The client, which is created for the first page. `None` if there is no address to ask.
     client: OnceLock<Option<Box<dyn AnyClient>>>,
     memory: Mutex<Memory>,
 }
 
-/// What earlier pictures showed.
+/// The observations from earlier cluster reports, which the next report is compared with.
 #[derive(Debug, Default)]
 struct Memory {
-    /// The leader's commit index.
+    /// The leader's commit index in the previous report.
     committed: u64,
-    /// When each node answered last.
+    /// When each node last responded.
     answered: BTreeMap<u64, Instant>,
 }
 
-/// What the pages know of the program that runs the node.
+/// The settings of the application that the web UI needs for its advice.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Program {
     pub(super) advisor: Advisor,
-    /// The environment variable in which its clients look for endpoints.
+    /// The environment variable from which the application's clients read their endpoints.
     pub(super) endpoints_variable: Option<&'static str>,
 }
 
-/// The cluster at one moment.
+/// The state of the cluster at one moment, as the status page shows it.
 #[derive(Debug)]
 pub(super) struct ClusterReport {
-    /// Since the Unix epoch.
+    /// The time of the report, since the Unix epoch.
     pub(super) time: Duration,
-    /// This node.
+    /// The state of this node.
     pub(super) state: NodeState,
     /// All members, this node included.
     pub(super) overview: Overview,
     pub(super) health: Health,
     pub(super) problems: Vec<Problem>,
-    /// For members that do not answer: how long ago they did, if a page was open then.
+    /// The time since each unresponsive member last responded. Known only if a status page was open
+    /// then.
     pub(super) silent_for: BTreeMap<u64, Duration>,
     pub(super) program: Program,
 }
 
 impl Members {
-    /// `connect` makes a client with these endpoints, or returns none if that is not possible.
+    /// Creates the poller. `connect` creates a client for the given endpoints, or returns `None` if
+    /// that is not possible.
     pub fn new<P: Protocol>(
         local_addr: SocketAddr,
         initial_members: BTreeMap<u64, String>,
@@ -129,8 +132,8 @@ impl Members {
         }
     }
 
-    /// Asks every other member for its status, and tries a linearizable read. `state` is that of
-    /// this node.
+    /// Builds a report: asks every other member for its status, and tries a linearizable read.
+    /// `state` is the state of this node.
     pub(super) async fn report(
         &self,
         state: NodeState,
@@ -170,7 +173,8 @@ impl Members {
         }
     }
 
-    /// Tries a linearizable read: here if possible, because the reads of clients are counted.
+    /// Tries a linearizable read. Prefers the local node loop, because a read through a client
+    /// would count in the request metrics.
     async fn read(&self, state: &NodeState, send: &SendRequest) -> Result<(), String> {
         let here = health::read(send, Freshness::LinearizableHere);
         if state.node.leader.is_some() && here.await.is_ok() {
@@ -181,7 +185,7 @@ impl Members {
         client.try_read().await
     }
 
-    /// Must be called within a runtime.
+    /// Returns the client, and creates it on first use. Must be called within a tokio runtime.
     fn client(&self) -> Option<&dyn AnyClient> {
         let connect = || {
             let mut endpoints: Vec<String> = self.initial_members.values().cloned().collect();
@@ -197,16 +201,18 @@ impl Members {
         self.client.get_or_init(connect).as_deref()
     }
 
-    /// Where clients reach this node, as far as it knows.
+    /// Returns the address at which clients reach this node, as far as the node knows.
     fn own_address(&self, node: &NodeStatus) -> String {
         let member = node.members.iter().find(|member| member.id == node.id);
-        let known = member.map(|member| &member.address);
-        let known = known.or_else(|| self.initial_members.get(&node.id));
-        known.map_or_else(|| reachable(self.local_addr).to_string(), Clone::clone)
+        member
+            .map(|member| &member.address)
+            .or_else(|| self.initial_members.get(&node.id))
+            .map_or_else(|| reachable(self.local_addr).to_string(), Clone::clone)
     }
 
-    /// Names the nodes that do not answer. Before there is a membership, only `--cluster` has their
-    /// ids. Afterwards, an address that no member has is an old one.
+    /// Fills in the ids of unresponsive nodes from `--cluster`, as long as there is no membership.
+    /// With a membership, removes unresponsive addresses that belong to no member, because they are
+    /// outdated.
     fn named(&self, mut overview: Overview) -> Overview {
         if overview.voters().is_some() {
             let matters = |member: &Member| member.id.is_some() || member.status.is_ok();
@@ -225,7 +231,7 @@ impl Members {
         overview
     }
 
-    /// What this node waits for before it belongs to a cluster.
+    /// Returns the problems that keep this node from bootstrapping or joining a cluster.
     fn awaited(&self, overview: &Overview) -> Vec<Problem> {
         let initial_members = self.initial_members.iter();
         let list: Vec<String> = initial_members
@@ -245,7 +251,7 @@ impl Members {
                     };
                     Some(kind.with_text(format!("node {node} does not answer")))
                 }
-                // It was started to join.
+                // Without initial members, this node was started to join a cluster.
                 Ok(_) if self.initial_members.is_empty() => {
                     let kind = ProblemKind::Joining {
                         node,
@@ -260,8 +266,8 @@ impl Members {
         overview.members.iter().filter_map(problem).collect()
     }
 
-    /// What is wrong with members, compared with the last picture; and since when some do not
-    /// answer.
+    /// Compares `overview` with the previous report. Returns the problems of members, and how long
+    /// each unresponsive member has been silent.
     fn compare(&self, overview: &Overview) -> (Vec<Problem>, BTreeMap<u64, Duration>) {
         // Nothing panics under the lock.
         let mut memory = self.memory.lock().unwrap_or_else(PoisonError::into_inner);
@@ -305,7 +311,7 @@ mod tests {
             let rows = rows.iter().map(|row| (*row).clone());
             let overview = members.named(rows.collect::<Overview>());
             let problems = members.awaited(&overview).into_iter();
-            problems.map(|p| p.kind).collect::<Vec<_>>()
+            problems.map(|problem| problem.kind).collect::<Vec<_>>()
         };
         let silent = member(2, Err(EndpointState::Silent));
         assert_eq!(

@@ -10,12 +10,15 @@ use tokio::time::timeout;
 
 use crate::health::Verdict;
 
-/// For how long health checks share an attempt to connect. Each costs the leader a TLS handshake.
+/// How long health checks reuse the result of a connection attempt. Each attempt costs the leader a
+/// TLS handshake.
 const FRESH: Duration = Duration::from_secs(1);
-/// How long a health check waits for an attempt. A distant or busy leader must not delay it.
+/// How long a health check waits for a connection attempt. A distant or busy leader must not delay
+/// the check.
 const WAIT_MAX: Duration = Duration::from_millis(200);
 
-/// Connects to the leader from time to time, but only while somebody asks for the result.
+/// Tests whether this node can connect to the leader. Connects only when a health check asks, and
+/// caches the result.
 pub(crate) struct Forwarding {
     check: ForwardingCheck,
     attempt: Cached<()>,
@@ -32,16 +35,21 @@ impl Forwarding {
         }
     }
 
-    /// The result of the last attempt that has ended.
+    /// Returns the result of the last finished attempt to connect to `leader`. Starts a new attempt
+    /// if the cached one has expired.
     pub(crate) async fn verdict(&self, leader: &LeaderHint, runtime: Handle) -> Verdict {
         let attempt = || {
             let check = self.check.clone();
             let failure = self.failure.clone();
             let LeaderHint { node, address } = leader.clone();
             async move {
-                // Without the address, because unauthenticated clients may ask.
-                let failed = check.reach(&address).await.err();
-                let failed = failed.map(|error| (node, error.reason()));
+                // Keep only the reason and omit the address, because unauthenticated clients may
+                // run health checks.
+                let failed = check
+                    .reach(&address)
+                    .await
+                    .err()
+                    .map(|error| (node, error.reason()));
                 *failure.lock().unwrap_or_else(PoisonError::into_inner) = failed;
             }
         };

@@ -1,4 +1,4 @@
-//! Lets a program answer further HTTP and gRPC requests on the port of its node.
+//! `Handler`: lets an application serve its own HTTP and gRPC requests on the port of its node.
 
 use std::error::Error;
 use std::pin::Pin;
@@ -19,24 +19,26 @@ pub type BoxFuture<T> = Pin<Box<dyn Future<Output = T> + Send>>;
 /// The body of a response of a [`Handler`].
 pub type BoxBody = UnsyncBoxBody<Bytes, Box<dyn Error + Send + Sync>>;
 
-/// Answers the requests of one connection.
+/// A function that responds to the requests of one connection.
 pub type Respond = Box<dyn Fn(Request<Incoming>) -> BoxFuture<Response<BoxBody>> + Send + Sync>;
 
-/// Answers requests besides those of the [`Site`]. It checks the rights of its clients itself.
+/// Serves the HTTP requests that the [`Site`] does not, such as the etcd API. A handler checks the
+/// permissions of its clients itself.
 ///
-/// The first request of a connection decides who serves the connection. Later requests may be of
-/// the other kind. So the handler sees all requests, and passes those that are not its own to
-/// [`Site::answer`].
+/// The first request of a connection decides whether the handler or the site serves the connection.
+/// Later requests may be of the other kind. So the handler sees all requests, and passes those that
+/// are not its own to [`Site::respond`].
 ///
-/// In both methods, `closing` ends when the node stops.
+/// In `serve` and `responder`, the channel `closing` is closed when the node stops.
 pub trait Handler: Send + Sync {
     /// Whether the handler serves a connection that starts with these bytes.
     fn takes(&self, start: &[u8]) -> bool;
 
-    /// Serves a connection that it [takes](Self::takes), until either side ends it.
+    /// Serves a connection that the handler has [accepted](Self::accepts_connection), until either
+    /// side closes it.
     ///
-    /// While `is_proven` is false, the client is a stranger, and the site may end the connection
-    /// for a newer one. The handler sets it when the client has proven who it is.
+    /// While `is_authenticated` is false, the site may evict the connection in favour of a newer
+    /// one. The handler sets the flag when the client has authenticated.
     fn serve(
         self: Arc<Self>,
         site: Arc<Site>,
@@ -45,8 +47,8 @@ pub trait Handler: Send + Sync {
         is_proven: Arc<AtomicBool>,
     ) -> BoxFuture<()>;
 
-    /// Returns the function that answers all requests of a connection that the site serves. It
-    /// passes `has_slot` on to [`Site::answer`].
+    /// Returns the function that responds to all requests of a connection that the site serves. The
+    /// function passes `has_slot` on to [`Site::respond`].
     fn responder(
         self: Arc<Self>,
         site: Arc<Site>,

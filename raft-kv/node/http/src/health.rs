@@ -1,6 +1,6 @@
-//! Health checks, with the paths, parameters and answers of etcd. Each path answers one question:
+//! Health checks, with the paths, parameters and responses of etcd. Each path tests one thing:
 //!
-//! - `/livez`: does the node's loop work? If not, restart the process.
+//! - `/livez`: does the node loop work? If not, restart the process.
 //! - `/readyz`: can this node serve requests?
 //! - `/health`: does a read succeed, can a write reach the leader, is no alarm raised, and does the
 //!   disk of this node work?
@@ -24,18 +24,19 @@ use tokio::time::timeout;
 
 use super::routes::{self, HttpResponse, Site};
 
-/// Time limit for a read.
+/// The timeout of the read that a health check performs.
 const READ_MAX: Duration = Duration::from_secs(1);
-/// Why a node without a loop does not answer.
+/// The reason why a check fails after the node loop has stopped.
 pub(super) const STOPPING: &str = "the node is stopping";
-/// How late a ready node may apply committed entries, unless it is busy.
+/// The maximum apply lag of a ready node, unless the node is working through a backlog.
 const BEHIND_MAX: Duration = Duration::from_secs(1);
-/// How late a busy node applies entries. Before that, a read is worth waiting for. After that, its
-/// database may hang, or the node cannot keep up with the others.
+/// The range of apply lag in which a node counts as busy with a backlog. With less lag, a read is
+/// worth waiting for. With more, the database may hang, or the node cannot keep up with the others.
 const BUSY: Range<Duration> = Duration::from_millis(200)..Duration::from_secs(60);
 
 /// The checks of `/livez`, by their names. They must depend on nothing that a restart cannot fix,
-/// such as other members, a leader or the disk. So the one that etcd has only looks at the loop.
+/// such as other members, a leader or the disk. So etcd's `serializable_read` only checks the node
+/// loop here.
 const LIVEZ: &[(&str, Check)] = &[("serializable_read", Check::Loop)];
 
 /// The checks of `/readyz`. They must depend on no single other member, or one failed node would
@@ -61,11 +62,11 @@ enum Check {
     Forwarding,
 }
 
-/// The error says why a check has failed.
+/// The result of a health check. The error says why the check has failed.
 pub(super) type Verdict = Result<(), String>;
 
 impl Check {
-    /// None if the node loop does not answer.
+    /// Runs the check. Returns `None` if the node loop does not respond.
     async fn run(self, site: &Arc<Site>) -> Option<Verdict> {
         Some(match self {
             Self::Loop => is_live(&site.liveness),
@@ -74,7 +75,8 @@ impl Check {
             Self::NotCorrupt => is_not_corrupt(&*site.node_state().await?),
             Self::SerializableRead => site.shared_read(Freshness::Stale).await,
             Self::LinearizableRead => {
-                // The state gives a better reason than a read that takes too long.
+                // Check the node's state first, which gives a better reason than a read that times
+                // out.
                 let state = site.node_state().await?;
                 match follows_leader(&state) {
                     Ok(()) => read_linearizably(site, &state).await,
@@ -88,7 +90,7 @@ impl Check {
 
 /// Tries a linearizable read, unless it would only wait for a backlog of entries.
 async fn read_linearizably(site: &Arc<Site>, state: &NodeState) -> Verdict {
-    // The read would end in the node loop, without a sign of the state of a database.
+    // A test read ends in the node loop, so it would not notice a blocked database.
     if state.is_blocked {
         return Err(refer_to_status(site, "this node cannot apply entries"));
     }
@@ -107,7 +109,7 @@ async fn read_linearizably(site: &Arc<Site>, state: &NodeState) -> Verdict {
     }
 }
 
-/// A reason without details, and how an operator gets them.
+/// Formats a `reason` that has no details, with the advice on how an operator gets them.
 fn refer_to_status(site: &Site, why: &str) -> String {
     let problem = ProblemKind::DetailsInStatus.with_text(why);
     site.program.advisor.advise(problem).to_string()
@@ -166,7 +168,8 @@ fn follows_leader(state: &NodeState) -> Verdict {
         return Err(format!("no leader for {}", words(state.same_leader_for)));
     }
 
-    // Once this node is ready, an orchestrator may stop the leader, and rely on these two.
+    // Once this node is ready, an orchestrator may stop the leader. The quorum then relies on the
+    // connection between this node and the other voters.
     if let Some(voter) = state.voter_yet_to_connect {
         return Err(format!(
             "the node has just started; node {voter} has not reached it yet"
@@ -185,7 +188,7 @@ fn follows_leader(state: &NodeState) -> Verdict {
     }
 }
 
-/// Tries a read at this node.
+/// Tries a read at this node, and fails after [`READ_TIMEOUT`].
 pub(super) async fn read(send: &SendRequest, freshness: Freshness) -> Verdict {
     let (sender, read) = oneshot::channel();
     send(MonitorRequest::Read(freshness, sender));
@@ -196,7 +199,7 @@ pub(super) async fn read(send: &SendRequest, freshness: Freshness) -> Verdict {
     }
 }
 
-/// What the path of a health check asks for.
+/// The health checks that the path of a request selects.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Probe(Scope);
 
@@ -208,7 +211,7 @@ enum Scope {
 }
 
 impl Probe {
-    /// None if the path is not that of a health check.
+    /// Parses the path of a request. Returns `None` if it is not the path of a health check.
     pub(super) fn of(path: &str) -> Option<Self> {
         let one = |checks: &'static [(&str, Check)], wanted| {
             let check = checks.iter().find(|(name, _)| *name == wanted);
@@ -226,7 +229,8 @@ impl Probe {
         Some(Self(scope))
     }
 
-    /// Runs the checks. As in etcd, unknown parameters and names have no effect.
+    /// Runs the selected checks, and returns the HTTP response. As in etcd, unknown parameters and
+    /// names have no effect.
     pub(super) async fn answer(self, site: &Arc<Site>, uri: &Uri) -> HttpResponse {
         let mut checks = Vec::new();
         match self.0 {
@@ -253,16 +257,16 @@ impl Probe {
         }
 
         if has_failed {
-            return routes::answer(StatusCode::SERVICE_UNAVAILABLE, routes::TEXT, lines);
+            return routes::build_response(StatusCode::SERVICE_UNAVAILABLE, routes::TEXT, lines);
         }
         if values(uri, "verbose").next().is_none() {
             lines.clear();
         }
-        routes::answer(StatusCode::OK, routes::TEXT, lines + "ok\n")
+        routes::build_response(StatusCode::OK, routes::TEXT, lines + "ok\n")
     }
 }
 
-/// The checks of `/health`. Scripts compare the reasons with those of etcd.
+/// Runs the checks of `/health`. The reasons match those of etcd, because scripts compare them.
 async fn health(site: &Arc<Site>, uri: &Uri) -> Verdict {
     let state = site.node_state().await.ok_or(routes::NO_RESPONSE)?;
     for kind in [AlarmKind::Corrupt, AlarmKind::NoSpace] {
@@ -272,11 +276,13 @@ async fn health(site: &Arc<Site>, uri: &Uri) -> Verdict {
         }
     }
 
-    // Probes restart a node that fails a serializable check, and all nodes may have this fault.
+    // A serializable check ignores the following faults. Liveness probes restart a node that fails
+    // this check, and all nodes may have the same fault.
     let is_serializable = values(uri, "serializable").next() == Some("true");
     let mut problems = state.node.problems.iter();
-    if !is_serializable && let Some(fault) = problems.find_map(|it| it.kind.disk_fault()) {
-        // Only its kind, because strangers may ask.
+    if !is_serializable && let Some(fault) = problems.find_map(|problem| problem.kind.disk_fault())
+    {
+        // Report only the kind of the fault, because unauthenticated clients may ask.
         return Err(refer_to_status(site, fault));
     }
     if !is_serializable && state.node.problem(&ProblemKind::DifferentData).is_some() {
@@ -318,14 +324,14 @@ fn health_response(verdict: Verdict) -> HttpResponse {
         Err(reason) => (StatusCode::SERVICE_UNAVAILABLE, "false", reason),
     };
     let body = json!({ "health": health, "reason": reason });
-    routes::answer(status, routes::JSON, body.to_string())
+    routes::build_response(status, routes::JSON, body.to_string())
 }
 
 fn excludes(uri: &Uri, name: &str) -> bool {
     values(uri, "exclude").any(|excluded| excluded == name)
 }
 
-/// The values of a parameter. One without `=` is empty.
+/// Returns the values of the query parameter `name`. A parameter without `=` has an empty value.
 fn values<'a>(uri: &'a Uri, name: &'a str) -> impl Iterator<Item = &'a str> {
     let parameters = uri.query().unwrap_or_default().split('&');
     parameters.filter_map(move |parameter| {

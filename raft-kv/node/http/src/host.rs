@@ -1,4 +1,4 @@
-//! The host names of requests.
+//! Checks the host name of an HTTP request, as protection against DNS rebinding.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -9,22 +9,24 @@ use hyper::http::uri::Authority;
 use raft_node_protocol::host_of;
 use raft_node_runtime::{HandshakePolicy, NodeSecurity};
 
-/// The names that a node answers to. Any other name may belong to a malicious site that resolves to
-/// this node, so that its scripts can use it (DNS rebinding, CVE-2018-1099 in etcd).
+/// The host names under which a node serves HTTP requests. Any other name may belong to a malicious
+/// site that resolves to this node, so that its scripts can use the node (DNS rebinding,
+/// CVE-2018-1099 in etcd).
 #[derive(Clone)]
 pub struct KnownHosts {
     pub(super) handshake: Arc<HandshakePolicy>,
     pub(super) security: Arc<NodeSecurity>,
-    /// The names that the operator has added.
+    /// The host names that the operator has added with the setting `http_hosts`.
     pub(super) added: Vec<String>,
 }
 
 impl KnownHosts {
     /// Whether a request is for an IP address, `localhost`, the host name of a member, a name in
-    /// the certificate of this node, or an added one.
+    /// the certificate of this node, or a name that the operator has added.
     pub fn knows(&self, target: &Uri, headers: &HeaderMap) -> bool {
-        let named = headers.get(header::HOST);
-        let named = named.and_then(|host| Authority::try_from(host.as_bytes()).ok());
+        let named = headers
+            .get(header::HOST)
+            .and_then(|host| Authority::try_from(host.as_bytes()).ok());
         // An absolute request target overrides the header (RFC 9112, section 3.2.2).
         let Some(authority) = target.authority().or(named.as_ref()) else {
             return false;

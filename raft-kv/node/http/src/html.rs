@@ -1,6 +1,6 @@
-//! Text, numbers and commands as HTML, for all pages of a node.
+//! Formats text, numbers and commands as HTML, for all pages of the web UI.
 
-/// A command to type, with a button that copies it.
+/// Renders a shell command as HTML, with a button that copies the command.
 pub fn command(command: &str) -> String {
     let command = text(command);
     format!(
@@ -8,7 +8,7 @@ pub fn command(command: &str) -> String {
     )
 }
 
-/// A value as text in HTML, or in an attribute in double quotes.
+/// Escapes a value for use as HTML text, or in an attribute in double quotes.
 pub fn text(value: &str) -> String {
     let mut html = String::with_capacity(value.len());
     for c in value.chars() {
@@ -23,13 +23,13 @@ pub fn text(value: &str) -> String {
     html
 }
 
-/// A number and what it counts, such as `1,200 keys`.
+/// Formats a number with its singular or plural noun, such as `1,200 keys`.
 pub fn count(number: u64, one: &str, many: &str) -> String {
     let unit = if number == 1 { one } else { many };
     format!("{} {unit}", with_separators(&number.to_string()))
 }
 
-/// A whole number with a comma before each three digits. Other text stays as it is.
+/// Inserts thousands separators into a whole number. Returns any other text unchanged.
 pub fn with_separators(number: &str) -> String {
     if !number.chars().all(|c| c.is_ascii_digit()) {
         return number.to_owned();

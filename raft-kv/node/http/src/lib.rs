@@ -1,12 +1,12 @@
 //! Serves health checks, metrics and the status page on the port of a node.
 //!
-//! This crate is internal. Programs use `raft-node` with its feature `http`.
+//! This crate is internal. Applications use `raft-node` with its feature `http`.
 //!
 //! Requests are served on threads that ask the node's loop for its state. So HTTP requests do not
 //! delay heartbeats. Health checks share the thread of the handshakes, so that a flood of other
 //! requests does not delay them.
 //!
-//! A [`Handler`] can answer further requests, also of HTTP/2. [`Tabs`] add to the status page.
+//! A [`Handler`] can serve further requests, also over HTTP/2. [`Tabs`] add to the status page.
 
 mod cluster;
 mod forwarding;
@@ -53,10 +53,11 @@ use threads::HandlerThreads;
 #[doc = include_str!("../README.md")]
 struct Readme;
 
-/// Limit on open connections. Further connections get 503.
+/// The limit on open HTTP connections. Further connections get status 503.
 const CONNECTIONS_MAX: usize = 64;
-/// An eighth of the connections of clients may wait for their first request, and as many may belong
-/// to strangers. But at least this number.
+/// The lower bound of the limit on evictable connections, which is otherwise an eighth of the limit
+/// on client connections. The limit applies separately to connections that wait for their first
+/// request, and to unauthenticated connections.
 pub const REPLACEABLE_MIN: usize = 64;
 /// Limit on the connections that wait for the thread that serves pages.
 const PAGES_WAITING_MAX: usize = 16;
@@ -65,25 +66,26 @@ pub const HEAD_BYTES_MAX: usize = 8 << 10;
 /// How long a client may take to send the head of a request. Idle connections are closed after this
 /// time too.
 const HEAD_TIME_MAX: Duration = Duration::from_secs(2);
-/// How long a connection may last. Without a limit, clients that never read their answers could use
-/// up all connections.
+/// The maximum lifetime of a connection. Without a limit, clients that never read their responses
+/// could use up all connections.
 const CONNECTION_TIME_MAX: Duration = Duration::from_secs(60);
 /// How long a request in progress may still take when its connection is to be closed.
 pub const LAST_RESPONSE_MAX: Duration = Duration::from_secs(2);
 
-/// A connection that speaks HTTP.
+/// An accepted client connection whose protocol is HTTP.
 pub struct Connection {
-    /// Its buffer has the start of the first request.
+    /// The stream, whose buffer holds the start of the first request.
     pub stream: BufReader<Box<dyn Stream>>,
-    /// Whether it uses TLS, and the certificate of its client.
+    /// Whether the connection uses TLS, and the certificate of its client.
     pub security: Security,
 }
 
-/// Connections that end when there are too many of them. The oldest ends first, so that a new one
-/// is answered even while many others do nothing.
+/// A bounded set of connections that evicts the oldest when it is full. So a new connection is
+/// served even while many others are idle.
 struct Replaceable {
     max: usize,
-    /// Each with whether it must stay open after all.
+    /// The task of each connection, oldest first, with a flag that exempts the connection from
+    /// eviction.
     connections: VecDeque<(AbortHandle, Arc<AtomicBool>)>,
 }
 
@@ -95,7 +97,8 @@ impl Replaceable {
         }
     }
 
-    /// Adds a connection. It is not ended any more as soon as `stays` is set.
+    /// Adds a connection, and evicts the oldest if the set is full. A connection is safe from
+    /// eviction once `is_exempt` is set.
     fn add(&mut self, connection: AbortHandle, stays: Arc<AtomicBool>) {
         self.connections
             .retain(|(task, stays)| !task.is_finished() && !stays.load(Ordering::Relaxed));
@@ -115,7 +118,7 @@ pub fn serve<S: Service>(port: HttpPort<S>) -> oneshot::Receiver<Infallible> {
 
 /// Starts to serve `connections`: health checks in the runtime `health`, and everything else on a
 /// thread that the first such request starts. Both end when the sender is dropped and the requests
-/// in progress are answered. Then the returned receiver gets an error.
+/// in progress are finished. Then the returned receiver gets an error.
 pub fn spawn(
     site: Site,
     connections: mpsc::Receiver<Secured>,
@@ -133,7 +136,8 @@ pub fn spawn(
     ended
 }
 
-/// Starts the thread when the first connection arrives, and waits for its end.
+/// Starts the HTTP thread when the first connection arrives, and waits until the thread has served
+/// all connections.
 async fn serve_on_demand(site: Arc<Site>, mut connections: mpsc::Receiver<Connection>) {
     while let Some(first) = connections.recv().await {
         match RuntimeThread::start("http") {
@@ -150,7 +154,7 @@ async fn serve_on_demand(site: Arc<Site>, mut connections: mpsc::Receiver<Connec
     }
 }
 
-/// Answers health checks, and passes all other connections on.
+/// Serves the connections that begin with a health check, and sends all others to `pages`.
 async fn sort_all(
     site: Arc<Site>,
     mut connections: mpsc::Receiver<Secured>,
@@ -180,6 +184,8 @@ async fn sort_all(
     while all.join_next().await.is_some() {}
 }
 
+/// Reads the start of a connection. Serves a health check directly, and sends any other connection
+/// to `pages`.
 async fn sort(
     mut connection: Connection,
     site: Arc<Site>,
@@ -195,11 +201,12 @@ async fn sort(
     if is_health_check {
         serve_one(connection, site, None, false, closing).await;
     } else {
-        // This fails only if the thread has ended.
+        // Sending fails only if the HTTP thread has ended.
         let _ = pages.send(connection).await;
     }
 }
 
+/// Serves all connections that are not health checks, through the site or its handler.
 async fn serve_all(site: Arc<Site>, first: Connection, mut further: mpsc::Receiver<Connection>) {
     let slots = Arc::new(Semaphore::new(CONNECTIONS_MAX));
     let (open, closing) = watch::channel(());
@@ -239,7 +246,7 @@ async fn serve_all(site: Arc<Site>, first: Connection, mut further: mpsc::Receiv
             continue;
         }
 
-        // Strangers must not take the slots of those who may see the pages.
+        // Unauthenticated clients must not take the slots of users who may see the pages.
         let slot = if is_stranger {
             None
         } else {
@@ -261,14 +268,15 @@ async fn serve_all(site: Arc<Site>, first: Connection, mut further: mpsc::Receiv
     while all.join_next().await.is_some() {}
 }
 
-/// Lets the thread of a runtime wait for the socket of a connection.
+/// Registers the socket of a connection with `runtime`, whose thread then polls it.
 fn move_to(runtime: &runtime::Handle, connection: &mut Connection) -> io::Result<()> {
     let _entered = runtime.enter();
     connection.stream.get_mut().socket().enter_runtime()
 }
 
-/// Serves one connection until either side ends it. Without a `slot`, it answers one request. That
-/// may only be a health check, unless `has_slot`: a stranger may have a token.
+/// Serves one connection until either side closes it. Without a `slot`, serves only one request.
+/// That request must be a health check unless `has_slot` is set, as it is for an unauthenticated
+/// client, which may still send a token.
 async fn serve_one(
     mut connection: Connection,
     site: Arc<Site>,
@@ -296,7 +304,7 @@ async fn serve_one(
         // An error only concerns this client.
         _ = connection.as_mut() => return,
         _ = closing.changed() => {}
-        // The rights of a connection can end while it is open.
+        // A connection can lose its permissions while it is open.
         () = site.node_security.closes() => {}
         () = site.node_security.removed(&security) => {}
         () = sleep(CONNECTION_TIME_MAX) => {}
@@ -307,7 +315,7 @@ async fn serve_one(
     let _ = timeout(LAST_RESPONSE_MAX, connection).await;
 }
 
-/// The function that answers the requests of a connection.
+/// Returns the function that responds to the requests of a connection.
 fn responder(
     site: &Arc<Site>,
     connection: &mut Connection,

@@ -1,8 +1,9 @@
-//! The status page as HTML. It answers three questions in this order: does the cluster work; if
-//! not, why, and what can an operator type; is something about to go wrong?
+//! Renders the status page as HTML. The page shows, in this order: whether the cluster works; if
+//! not, why, and which command helps; and whether something is about to go wrong.
 //!
-//! All HTML is made here, so the page works without JavaScript. `page.js` only replaces the main
-//! element with a newer one. Every value that comes from elsewhere goes through [`text`].
+//! All HTML is rendered here, so the page works without JavaScript. `page.js` only replaces the
+//! main element with a newer one. Every value that comes from elsewhere goes through
+//! [`escape_html`].
 
 use std::time::Duration;
 
@@ -15,10 +16,10 @@ use super::cluster::ClusterReport;
 use super::html::{command, count, text, with_separators};
 use super::tabs::{CLUSTER, Frame, Tab};
 
-/// The columns that a member fills even if it does not answer: id, address and role.
+/// The number of columns that are known even for an unresponsive member: id, address and role.
 const KNOWN_COLUMNS: usize = 3;
 
-/// The whole page, with this main element, and links to these further tabs.
+/// Renders the whole status page around the element `main`, with links to the application's `tabs`.
 pub(super) fn whole(main: &str, report: &ClusterReport, tabs: &[Tab]) -> String {
     let frame = Frame {
         node: report.state.node.id,
@@ -30,7 +31,7 @@ pub(super) fn whole(main: &str, report: &ClusterReport, tabs: &[Tab]) -> String 
     frame.around(main)
 }
 
-/// The main element: what changes.
+/// Renders the `<main>` element, which is the part of the status page that the script refreshes.
 pub(super) fn main(report: &ClusterReport) -> String {
     let node = report.state.node.id;
     let verdict = Verdict::of(report);
@@ -56,13 +57,14 @@ pub(super) fn main(report: &ClusterReport) -> String {
     )
 }
 
-/// The first line: whether the cluster works.
+/// The headline of the status page, which says whether the cluster works.
 struct Verdict {
-    /// A class for the colour, which only repeats what sign and words say.
+    /// The CSS class for the colour. The colour only repeats the symbol and the message.
     level: &'static str,
     sign: &'static str,
     words: String,
-    /// What else may fail.
+    /// The line below the headline: how many more failures the cluster tolerates, or how long it
+    /// has had no leader.
     reserve: String,
 }
 
@@ -78,7 +80,7 @@ impl Verdict {
         };
 
         if health.works() {
-            let reserve = reserve(health.voters, health.reached);
+            let reserve = describe_failure_tolerance(health.voters, health.reached);
             let is_well = report.problems.is_empty()
                 && report.overview.notes(report.program.advisor).is_empty();
             let (level, sign) = if is_well {
@@ -113,8 +115,8 @@ impl Verdict {
     }
 }
 
-/// How many more voters may fail before the cluster stops.
-fn reserve(voters: usize, reached: usize) -> String {
+/// Describes how many more voters may fail before the cluster loses its quorum.
+fn describe_failure_tolerance(voters: usize, reached: usize) -> String {
     let majority = voters / 2 + 1;
     match reached.saturating_sub(majority) {
         0 if reached < voters => "Tolerates no further failure.".into(),
@@ -124,7 +126,7 @@ fn reserve(voters: usize, reached: usize) -> String {
     }
 }
 
-/// What is wrong with members, with the advice of the program.
+/// Renders the list of the members' problems, with the application's advice.
 fn findings(report: &ClusterReport) -> String {
     let finding = |problem: &Problem| {
         let what = text(&problem.text);
@@ -136,8 +138,8 @@ fn findings(report: &ClusterReport) -> String {
     list("findings", &findings)
 }
 
-/// What the nodes report, as `raft-cli status` has it below its table. Members that do not answer
-/// say why in the table.
+/// Renders the notes of the nodes, which `raft-cli status` prints below its table. For an
+/// unresponsive member, the table shows the reason instead.
 fn notes(overview: &Overview, advisor: Advisor) -> String {
     let answer = |member: &&Member| member.status.is_ok();
     let answered = overview
@@ -151,8 +153,8 @@ fn notes(overview: &Overview, advisor: Advisor) -> String {
     list("notes", &notes)
 }
 
-/// A list, even if it is empty. `page.js` replaces the whole main element when the number of its
-/// children changes, and a screen reader would miss the new verdict.
+/// Renders a `<ul>` element, even if `items` is empty. `page.js` replaces the whole main element
+/// when the number of its children changes, and a screen reader would miss the new headline.
 fn list(class: &str, items: &str) -> String {
     format!("<ul class=\"{class}\">{items}</ul>\n")
 }
@@ -192,8 +194,7 @@ fn table(report: &ClusterReport) -> String {
             return format!("<tr class=\"{role}\">{}</tr>\n", cells.collect::<String>());
         }
 
-        // Of a member that does not answer, only the first columns are known. The reason fills the
-        // rest.
+        // For an unresponsive member, only the first columns are known. The reason fills the rest.
         let known: String = cells.take(KNOWN_COLUMNS).collect();
         let rest = Column::ALL.len() - KNOWN_COLUMNS;
         let why = silence(report, member);
@@ -214,7 +215,7 @@ fn table(report: &ClusterReport) -> String {
     )
 }
 
-/// Why a member does not answer, and since when.
+/// Describes why a member does not respond, and since when.
 fn silence(report: &ClusterReport, member: &Member) -> String {
     let why = text(
         &report
@@ -232,11 +233,14 @@ fn silence(report: &ClusterReport, member: &Member) -> String {
     }
 }
 
-/// The load of the cluster, what it holds, and its last leaders.
+/// Renders the cluster's statistics: its load, its leases and watches, its recent leaders, and its
+/// id.
 fn facts(report: &ClusterReport) -> String {
     let state = &report.state;
     let statuses = report.overview.members.iter();
-    let statuses: Vec<&NodeStatus> = statuses.filter_map(|m| m.status.as_ref().ok()).collect();
+    let statuses: Vec<&NodeStatus> = statuses
+        .filter_map(|member| member.status.as_ref().ok())
+        .collect();
     let sum = |of: fn(&Activity) -> u64| {
         let all = statuses.iter().map(|status| of(&status.activity));
         all.sum::<u64>()
@@ -253,7 +257,9 @@ fn facts(report: &ClusterReport) -> String {
     }
 
     let mut held = held(&state.node, &statuses);
-    let backups = statuses.iter().map(|s| s.activity.last_backup_seconds);
+    let backups = statuses
+        .iter()
+        .map(|status| status.activity.last_backup_seconds);
     if let Some(Some(backup)) = backups.max() {
         let ago = report.time.saturating_sub(Duration::from_secs(backup));
         held.push(format!("last backup {} ago", duration(ago)));
@@ -273,14 +279,18 @@ fn facts(report: &ClusterReport) -> String {
     ];
 
     let row = |(name, values): &(&str, Vec<String>)| {
-        let values: String = values.iter().map(|v| format!("<dd>{v}</dd>")).collect();
+        let values: String = values
+            .iter()
+            .map(|value| format!("<dd>{value}</dd>"))
+            .collect();
         format!("<div><dt>{name}</dt>{values}</div>\n")
     };
     let rows = rows.iter().filter(|(_, values)| !values.is_empty());
     format!("<dl>\n{}</dl>\n", rows.map(row).collect::<String>())
 }
 
-/// What the whole cluster holds, if it is a store. `own` is the status of this node.
+/// Formats the numbers of leases and watches in the cluster, if the state machine is the key-value
+/// store. `own` is the status of this node.
 fn held(own: &NodeStatus, all: &[&NodeStatus]) -> Vec<String> {
     let Some(store) = own.store else {
         return Vec::new();
@@ -295,7 +305,7 @@ fn held(own: &NodeStatus, all: &[&NodeStatus]) -> Vec<String> {
     ]
 }
 
-/// Its id, once it has one, and how to reach it from another machine.
+/// Renders the cluster id, once there is one, and the command that sets the endpoints for a client.
 fn cluster(report: &ClusterReport) -> Vec<String> {
     let id = report.state.cluster;
     let id = (id != ClusterId::UNKNOWN).then(|| format!("{:.8}", id.to_string()));
@@ -320,13 +330,14 @@ fn seen_leader(report: &ClusterReport, seen: &SeenLeader) -> String {
         format!("{} ago", duration(ago))
     };
 
-    let after = after.filter(|after| !after.is_zero());
-    let after = after.map(|after| format!(", after {} without a leader", duration(after)));
-    let after = after.unwrap_or_default();
+    let after = match after {
+        Some(gap) if !gap.is_zero() => format!(", after {} without a leader", duration(gap)),
+        _ => String::new(),
+    };
     format!("{since} node {node}, term {term}{after}")
 }
 
-/// Text with commands in backquotes, as the command line writes it.
+/// Renders a line of advice as HTML. Each part in backticks becomes a command with a copy button.
 fn with_commands(line: &str) -> String {
     let parts = line.split('`').enumerate();
     let part = |(position, part): (usize, &str)| match position % 2 {
@@ -345,7 +356,7 @@ fn time_of_day(time: Duration) -> String {
     format!("{hours:02}:{minutes:02}:{:02}", seconds % 60)
 }
 
-/// In the largest unit that fits.
+/// Formats a duration in the largest unit that fits.
 fn duration(time: Duration) -> String {
     let seconds = time.as_secs();
     match seconds {
@@ -395,7 +406,8 @@ mod tests {
             .collect()
     }
 
-    /// Node 2 of three leads and draws the page. Node 3 does not answer.
+    /// Returns a report of three nodes, in which node 2 leads and renders the page, and node 3 is
+    /// unreachable.
     fn report() -> ClusterReport {
         let members = members();
         let status = |id| {
@@ -560,14 +572,18 @@ mod tests {
             (4, 4, "Tolerates one failure."),
         ];
         for (voters, reached, words) in cases {
-            assert_eq!(reserve(voters, reached), words, "{reached} of {voters}");
+            assert_eq!(
+                describe_failure_tolerance(voters, reached),
+                words,
+                "{reached} of {voters}"
+            );
         }
     }
 
     #[test]
     fn durations_and_numbers_are_readable() {
-        let times = [400, 212_000, 61_000_000, 300_000_000, 18_000_000_000];
-        let times = times.map(|micros| duration(Duration::from_micros(micros)));
+        let times = [400, 212_000, 61_000_000, 300_000_000, 18_000_000_000]
+            .map(|micros| duration(Duration::from_micros(micros)));
         assert_eq!(times, ["0.4 ms", "212 ms", "61 s", "5 min", "5 h"]);
         let numbers = ["0", "999", "1000", "1234567", "1..99999"].map(with_separators);
         assert_eq!(numbers, ["0", "999", "1,000", "1,234,567", "1..99999"]);

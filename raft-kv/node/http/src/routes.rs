@@ -1,4 +1,5 @@
-//! Answers HTTP requests: the rules for all paths, and the content of each path.
+//! Routes HTTP requests: checks the rules that apply to all paths, and serves the content of each
+//! path.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -34,12 +35,12 @@ use super::page;
 use super::tabs::{self, Tab, Tabs, Visitor};
 use crate::REPLACEABLE_MIN;
 
-/// How long to wait for an answer of the node's loop, which usually takes a few milliseconds.
+/// How long to wait for a reply from the node loop, which usually takes a few milliseconds.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
-/// For how long requests share an answer of the node's loop. So a flood of requests costs the loop
-/// as little as a few of them.
+/// How long a reply from the node loop is cached. So a flood of requests costs the loop as little
+/// as a few of them.
 const STATE_FRESH: Duration = Duration::from_millis(100);
-/// For how long requests share the metrics and the status page, which take longer.
+/// How long the metrics and the status page are cached, which are slower to build.
 const PAGE_FRESH: Duration = Duration::from_secs(1);
 pub(super) const NO_RESPONSE: &str = "the node is stopping, or too busy to answer";
 
@@ -49,16 +50,17 @@ pub(super) const HTML: &str = "text/html; charset=utf-8";
 const CSS: &str = "text/css; charset=utf-8";
 const JAVASCRIPT: &str = "text/javascript; charset=utf-8";
 
-/// What the status page may load, and from where.
+/// The `Content-Security-Policy` header, which limits the resources that a page may load.
 const CONTENT_SECURITY_POLICY: &str = "default-src 'none'; style-src 'self'; script-src 'self'; connect-src 'self'; base-uri 'none'; \
     form-action 'self'; frame-ancestors 'none'";
 
-/// Keeps browsers from loading an answer into the page of another site, such as by an `img` tag.
+/// The header that keeps browsers from loading a response into the page of another site, such as by
+/// an `img` tag.
 const RESOURCE_POLICY: HeaderName = HeaderName::from_static("cross-origin-resource-policy");
-/// Another site that opens a page of ours gets no handle to its window.
+/// The header that denies another site a handle to the window in which it opens one of our pages.
 const OPENER_POLICY: HeaderName = HeaderName::from_static("cross-origin-opener-policy");
 
-/// The files that the pages load. They tell nothing about the cluster.
+/// The paths of the static files that the pages load. These files reveal nothing about the cluster.
 const FILES: [&str; 4] = ["/page.css", "/page.js", "/tabs.css", "/favicon.ico"];
 
 const NO_USER: &str =
@@ -68,12 +70,12 @@ const NO_USER: &str =
 pub const UNKNOWN_HOST: &str = "unknown host name: use the IP address, localhost, the host name of a member, or a name in \
     the certificate of this node; or add the name to the setting `http_hosts`";
 
-/// A response whose body is complete.
+/// An HTTP response whose whole body is in memory.
 pub type HttpResponse = Response<Full<Bytes>>;
 
 /// State shared by all HTTP connections of a node.
 pub struct Site {
-    /// See [`REPLACEABLE_MIN`].
+    /// The limit on evictable connections. See [`EVICTABLE_CONNECTIONS_MIN`].
     pub(crate) replaceable_max: usize,
     node: u64,
     pub(super) send: SendRequest,
@@ -84,22 +86,23 @@ pub struct Site {
     disk_use: DiskUse,
     members: Members,
     pub(super) program: Program,
-    /// Asks the node's loop for health checks, also while other requests keep their thread busy.
+    /// The runtime that queries the node loop for health checks, also while other requests keep the
+    /// HTTP thread busy.
     health_runtime: Handle,
     state: Cached<Option<Arc<NodeState>>>,
     linearizable_read: Cached<Verdict>,
     stale_read: Cached<Verdict>,
-    /// None without a running node.
+    /// The check of the connection to the leader. `None` without a running node.
     forwarding: Option<Forwarding>,
     metrics: Cached<Option<Bytes>>,
     status_page: Cached<Option<StatusPage>>,
     pub(super) handler: Option<Arc<dyn Handler>>,
     tabs: Option<Arc<dyn Tabs>>,
-    /// The start of paths that this build does not serve, and the reason.
+    /// The prefix of the paths that this build does not serve, and the reason.
     absent: Option<(&'static str, &'static str)>,
 }
 
-/// The status page, whole and only its main element.
+/// The rendered status page: the whole document, and its `<main>` element alone.
 #[derive(Clone, Debug)]
 struct StatusPage {
     whole: Bytes,
@@ -117,7 +120,7 @@ struct Status<'a> {
 }
 
 impl Site {
-    /// The site of a running node.
+    /// Creates the site of a running node.
     pub fn of<S: Service>(port: &HttpPort<S>) -> Self {
         let clients = port.clients.clone();
         let connect = move |endpoints, options| clients.connect(endpoints, options).ok();
@@ -137,7 +140,8 @@ impl Site {
         }
     }
 
-    /// Lets the status page show how to set this environment variable to the endpoints.
+    /// Sets the name of the environment variable for endpoints, which the status page shows in an
+    /// `export` command.
     #[must_use]
     pub fn with_endpoints_variable(mut self, name: &'static str) -> Self {
         self.program.endpoints_variable = Some(name);
@@ -185,7 +189,7 @@ impl Site {
         }
     }
 
-    /// Lets a handler answer further requests.
+    /// Adds a handler for the requests that the site does not serve itself.
     #[must_use]
     pub fn with_handler(self, handler: Arc<dyn Handler>) -> Self {
         Self {
@@ -203,7 +207,8 @@ impl Site {
         }
     }
 
-    /// Answers all paths that start with `prefix` with 404 and this reason, whatever the method.
+    /// Makes the site respond with 404 and the given reason to all paths that start with `prefix`,
+    /// whatever the method.
     #[must_use]
     pub fn with_absent(self, prefix: &'static str, why: &'static str) -> Self {
         Self {
@@ -212,23 +217,23 @@ impl Site {
         }
     }
 
-    /// Sends questions to the node's loop.
+    /// Returns the function that sends monitoring requests to the node loop.
     pub fn send(&self) -> &SendRequest {
         &self.send
     }
 
-    /// The certificates of the node, and whether access is closed.
+    /// Returns the node's certificates, and whether authentication is enabled.
     pub fn security(&self) -> &Arc<NodeSecurity> {
         &self.node_security
     }
 
-    /// The names that the node answers to.
+    /// Returns the host names under which the node serves requests.
     pub fn hosts(&self) -> &KnownHosts {
         &self.hosts
     }
 
-    /// Answers a request. Without `has_slot`, too many connections are open, and only health
-    /// checks are answered.
+    /// Responds to a request. If `has_slot` is false, too many connections are open, and only
+    /// health checks are served.
     pub async fn answer(
         self: &Arc<Self>,
         request: &Request<Incoming>,
@@ -267,23 +272,23 @@ impl Site {
         match answer.status() {
             StatusCode::METHOD_NOT_ALLOWED => {
                 let allowed = HeaderValue::from_static("GET, HEAD");
-                drop(answer.headers_mut().insert(header::ALLOW, allowed));
+                answer.headers_mut().insert(header::ALLOW, allowed);
             }
             StatusCode::SEE_OTHER => {
                 if let Some(tab) = self.tab_list().first() {
                     let path = HeaderValue::from_static(tab.path);
-                    drop(answer.headers_mut().insert(header::LOCATION, path));
+                    answer.headers_mut().insert(header::LOCATION, path);
                 }
             }
-            // Browsers ask for a name and a password then.
+            // This header makes browsers prompt for a user name and a password.
             StatusCode::UNAUTHORIZED => {
                 let basic = HeaderValue::from_static("Basic realm=\"raft-kv\"");
-                drop(answer.headers_mut().insert(header::WWW_AUTHENTICATE, basic));
+                answer.headers_mut().insert(header::WWW_AUTHENTICATE, basic);
             }
             // The body is not read, so the connection cannot be used again.
             StatusCode::PAYLOAD_TOO_LARGE => {
                 let close = HeaderValue::from_static("close");
-                drop(answer.headers_mut().insert(header::CONNECTION, close));
+                answer.headers_mut().insert(header::CONNECTION, close);
             }
             _ => {}
         }
@@ -307,8 +312,8 @@ impl Site {
             return Some((StatusCode::METHOD_NOT_ALLOWED, why));
         }
 
-        // Before the checks of the user, because probes of load balancers and Kubernetes have no
-        // certificate.
+        // Health checks skip authentication, because the probes of load balancers and Kubernetes
+        // have no certificate.
         if is_about_health(request.uri().path()) {
             return None;
         }
@@ -321,7 +326,7 @@ impl Site {
             if !self.may_monitor(&visitor) && !self.is_for_all_users(request.uri().path()) {
                 let why =
                     "authentication is enabled: only the users admin and monitor may see this";
-                // Somebody who has just logged in gets to a page that works.
+                // Redirect a user who has just logged in to a tab that the user may see.
                 let is_start = request.uri().path() == "/" && request.uri().query().is_none();
                 if is_start && !self.tab_list().is_empty() {
                     return Some((StatusCode::SEE_OTHER, why));
@@ -346,8 +351,8 @@ impl Site {
         None
     }
 
-    /// Who sends a request. With TLS, any `Authorization` header takes precedence over the
-    /// certificate. Returns `None` if that credential is not valid.
+    /// Authenticates the sender of a request. With TLS, any `Authorization` header takes precedence
+    /// over the certificate. Returns `None` if that credential is not valid.
     fn visitor(&self, request: &Request<Incoming>, security: &Security) -> Option<Visitor> {
         if !security.tls {
             return Some(Visitor::default());
@@ -369,7 +374,8 @@ impl Site {
         !self.node_security.is_closed() || may_monitor(visitor.user.as_bytes())
     }
 
-    /// Whether every user may ask for a path. Tabs show each user only what that user may read.
+    /// Whether every authenticated user may request `path`. Tabs show only the data that their user
+    /// may read.
     fn is_for_all_users(&self, path: &str) -> bool {
         FILES.contains(&path) || self.tab_list().iter().any(|tab| tab.path == path)
     }
@@ -378,7 +384,7 @@ impl Site {
         self.tabs.as_ref().map_or(&[], |tabs| tabs.list())
     }
 
-    /// The user of a certificate, unless it was removed.
+    /// Returns the user that the client certificate names, unless that user was removed.
     fn certified_user(&self, security: &Security) -> Option<String> {
         let certificate = security.certificate.as_ref()?;
         let (user, caller) = match Caller::of_certificate(certificate) {
@@ -396,7 +402,8 @@ impl Site {
         self.handshake.admits(&caller).then(|| user.to_owned())
     }
 
-    /// Whether a client needs a certificate, and has no valid one. It may have a token.
+    /// Whether a client needs a certificate, and has no valid one. Such a client may still send a
+    /// token.
     pub(super) fn is_stranger(&self, security: &Security) -> bool {
         if security.tls {
             self.certified_user(security).is_none()
@@ -431,7 +438,7 @@ impl Site {
                 let site = self.clone();
                 let metrics = self.metrics.get(Handle::current(), || site.read_metrics());
                 match metrics.await {
-                    Some(Some(text)) => answer(StatusCode::OK, metrics::TYPE, text),
+                    Some(Some(text)) => build_response(StatusCode::OK, metrics::TYPE, text),
                     _ => text(StatusCode::SERVICE_UNAVAILABLE, NO_RESPONSE),
                 }
             }
@@ -443,20 +450,20 @@ impl Site {
                 match page.await.flatten() {
                     // The script of the page fetches only the part that changes.
                     Some(page) if uri.query() == Some("part=main") => {
-                        answer(StatusCode::OK, HTML, page.main)
+                        build_response(StatusCode::OK, HTML, page.main)
                     }
-                    Some(page) => answer(StatusCode::OK, HTML, page.whole),
+                    Some(page) => build_response(StatusCode::OK, HTML, page.whole),
                     None => text(StatusCode::SERVICE_UNAVAILABLE, NO_RESPONSE),
                 }
             }
-            "/page.css" => answer(StatusCode::OK, CSS, include_str!("page.css")),
-            "/page.js" => answer(StatusCode::OK, JAVASCRIPT, include_str!("page.js")),
+            "/page.css" => build_response(StatusCode::OK, CSS, include_str!("page.css")),
+            "/page.js" => build_response(StatusCode::OK, JAVASCRIPT, include_str!("page.js")),
             "/tabs.css" => {
                 let style = self.tabs.as_ref().map_or("", |tabs| tabs.style());
-                answer(StatusCode::OK, CSS, style)
+                build_response(StatusCode::OK, CSS, style)
             }
-            // Some browsers ask for it, and would show an error in their console.
-            "/favicon.ico" => answer(StatusCode::NO_CONTENT, TEXT, ""),
+            // Some browsers request a favicon, and would log a 404 in their console.
+            "/favicon.ico" => build_response(StatusCode::NO_CONTENT, TEXT, ""),
             _ => {
                 let pages = "there is no such page; there are /, /status.json, /metrics, /livez, /readyz and /health";
                 text(StatusCode::NOT_FOUND, pages)
@@ -477,7 +484,8 @@ impl Site {
         })
     }
 
-    /// This node's row of `raft-cli -o json status`, with additional fields for programs.
+    /// Serves `/status.json`: this node's row of `raft-cli -o json status`, with additional fields
+    /// for scripts.
     async fn status(self: &Arc<Self>) -> HttpResponse {
         let disk_bytes = self.disk_use.bytes().await;
         let Some(state) = self.node_state().await else {
@@ -493,8 +501,11 @@ impl Site {
         node.disk_bytes = disk_bytes;
         let election_timeout_ms = node.election_timeout_ms;
 
-        let seen = node.members.iter().find(|member| member.id == node.id);
-        let seen = seen.cloned();
+        let seen = node
+            .members
+            .iter()
+            .find(|member| member.id == node.id)
+            .cloned();
         let address = seen.as_ref().map(|seen| seen.address.clone());
         let error = Some(node.problems_text()).filter(|error| !error.is_empty());
         let member: Member = Member::new(
@@ -513,7 +524,7 @@ impl Site {
                 .map(|time| u64::try_from(time.as_millis()).unwrap_or(u64::MAX)),
             recent,
         });
-        answer(StatusCode::OK, JSON, status.to_string())
+        build_response(StatusCode::OK, JSON, status.to_string())
     }
 
     async fn read_metrics(self: Arc<Self>) -> Option<Bytes> {
@@ -532,7 +543,8 @@ impl Site {
         Some(text.await.ok()?.into())
     }
 
-    /// Tries a read. Checks that arrive together share one, so they cannot load the cluster.
+    /// Tries a read for a health check. Concurrent checks share one read, so they cannot overload
+    /// the cluster.
     pub(super) async fn shared_read(self: &Arc<Self>, freshness: Freshness) -> Verdict {
         let shared = match freshness {
             Freshness::Stale => &self.stale_read,
@@ -546,7 +558,8 @@ impl Site {
         verdict.unwrap_or_else(|| Err(health::STOPPING.into()))
     }
 
-    /// Whether this node can forward requests to its leader. Other checks fail if there is none.
+    /// Checks that this node can forward requests to its leader. Passes without a leader, because
+    /// other checks fail then.
     pub(super) async fn reaches_leader(&self, state: &NodeState) -> Verdict {
         match (&self.forwarding, &state.node.leader) {
             (Some(check), Some(leader)) => check.verdict(leader, self.health_runtime.clone()).await,
@@ -563,8 +576,8 @@ impl Site {
             .flatten()
     }
 
-    /// Asks the node's loop. None if the node has stopped, or the loop does not answer in
-    /// time.
+    /// Sends a request to the node loop. Returns `None` if the node has stopped, or the loop does
+    /// not reply in time.
     async fn ask<T>(&self, request: fn(oneshot::Sender<T>) -> MonitorRequest) -> Option<T> {
         let (sender, answer) = oneshot::channel();
         (self.send)(request(sender));
@@ -572,7 +585,8 @@ impl Site {
     }
 }
 
-/// The token in an `Authorization` header: alone, after `Bearer`, or as the password of a user.
+/// Parses the token in an `Authorization` header: alone, after `Bearer`, or as the password of
+/// Basic authentication.
 fn token_in(value: &str) -> Option<Token> {
     let Some(encoded) = value.strip_prefix("Basic ") else {
         return Token::parse(value.strip_prefix("Bearer ").unwrap_or(value));
@@ -582,28 +596,28 @@ fn token_in(value: &str) -> Option<Token> {
     Token::parse(password).filter(|token| token.user() == user)
 }
 
-/// Health checks are exempt from some rules: probes use any host name, have no certificate, and
-/// need an answer even when too many connections are open.
+/// Whether `path` is the path of a health check. Health checks are exempt from some rules: probes
+/// use any host name, have no certificate, and need a response even when too many connections are
+/// open.
 pub fn is_about_health(path: &str) -> bool {
     Probe::of(path).is_some()
 }
 
-/// Whether a connection begins with a health check. `start` is what arrived first, and may end
-/// anywhere.
+/// Whether a connection begins with a health check. `start` has the first bytes that arrived, and
+/// may end anywhere.
 pub(super) fn is_health_check(start: &[u8]) -> bool {
     let mut words = start.split(|&byte| matches!(byte, b' ' | b'?' | b'\r' | b'\n'));
     let method = words.next();
-    let path = words.next();
-    let path = path.and_then(|path| std::str::from_utf8(path).ok());
+    let path = words.next().and_then(|path| std::str::from_utf8(path).ok());
     matches!(method, Some(b"GET" | b"HEAD")) && path.is_some_and(is_about_health)
 }
 
-/// An answer with one line of text.
+/// Creates a plain-text response with one line.
 pub fn text(status: StatusCode, line: &str) -> HttpResponse {
-    answer(status, TEXT, format!("{line}\n"))
+    build_response(status, TEXT, format!("{line}\n"))
 }
 
-pub(super) fn answer(
+pub(super) fn build_response(
     status: StatusCode,
     content_type: &'static str,
     body: impl Into<Bytes>,

@@ -1,26 +1,27 @@
-//! What depends on the operating system: the memory, processor time and open files of this process.
+//! Reads the memory use, CPU time and open files of this process from the operating system.
 
 use std::time::Duration;
 
-/// Resources of this process. A field is none if the operating system does not report it.
+/// The resource usage of this process. A field is `None` if the operating system does not report
+/// it.
 #[derive(Debug, Default)]
 pub(crate) struct Process {
     pub(crate) resident_bytes: Option<u64>,
     pub(crate) cpu: Option<Duration>,
     pub(crate) open_files: Option<u64>,
     pub(crate) open_files_max: Option<u64>,
-    /// Unix time.
+    /// The start time of the process, since the Unix epoch.
     pub(crate) started: Option<Duration>,
 }
 
 impl Process {
-    /// Only Linux is measured.
+    /// Returns no values, because resource usage is measured only on Linux.
     #[cfg(not(target_os = "linux"))]
     pub(crate) fn read() -> Self {
         Self::default()
     }
 
-    /// Reads `/proc`, see proc(5).
+    /// Reads the resource usage from `/proc`, see proc(5).
     #[cfg(target_os = "linux")]
     pub(crate) fn read() -> Self {
         use std::fs;
@@ -30,9 +31,10 @@ impl Process {
         let limits = text("/proc/self/limits");
 
         // The second field is the name in parentheses. It may contain spaces, so start after it.
-        let fields: Vec<u64> = stat.rsplit_once(") ").map_or_else(Vec::new, |(_, fields)| {
-            let fields = fields.split(' ');
-            fields.map(|field| field.parse().unwrap_or(0)).collect()
+        let fields: Vec<u64> = stat.rsplit_once(") ").map_or_else(Vec::new, |(_, rest)| {
+            rest.split(' ')
+                .map(|field| field.parse().unwrap_or(0))
+                .collect()
         });
         // proc(5) numbers the fields from 1, and the first two were skipped.
         let field = |number: usize| fields.get(number - 3).copied();

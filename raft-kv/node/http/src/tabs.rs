@@ -1,7 +1,8 @@
-//! Lets a program add tabs to the status page, and draws the frame that all tabs share.
+//! Lets an application add tabs to the web UI, and renders the layout that all tabs share.
 //!
-//! The site finds out who the visitor is, and keeps other sites away. The program draws the content
-//! with the rights of that visitor. So unlike the status, a tab is never shared between requests.
+//! The site authenticates the visitor, and rejects cross-site requests. The application renders the
+//! content with the permissions of that visitor. So unlike the status page, a tab is never shared
+//! between requests.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -15,9 +16,9 @@ use raft_node_protocol::host_of;
 
 use crate::handler::BoxFuture;
 use crate::html::text;
-use crate::routes::{HTML, HttpResponse, answer};
+use crate::routes::{HTML, HttpResponse, build_response};
 
-/// The tab that every node has.
+/// The tab with the status of the cluster, which every node has.
 pub(crate) const CLUSTER: Tab = Tab {
     path: "/",
     name: "Cluster",
@@ -26,57 +27,57 @@ pub(crate) const CLUSTER: Tab = Tab {
 /// A tab of the status page.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Tab {
-    /// Its path, which has one segment, such as `/orders`.
+    /// The URL path of the tab, which has one segment, such as `/orders`.
     pub path: &'static str,
-    /// The text of its link.
+    /// The text of the tab's link.
     pub name: &'static str,
 }
 
-/// Who asks for a page.
+/// The user who requests a page of the web UI.
 #[derive(Clone, Debug, Default)]
 pub struct Visitor {
     /// The name of the user; empty without TLS.
     pub user: String,
-    /// The token that proves the name. None if a certificate does.
+    /// The token with which the user has authenticated. `None` with a client certificate.
     pub token: Option<Token>,
 }
 
-/// What a tab shows.
+/// The rendered content of a tab.
 #[derive(Debug)]
 pub struct TabContent {
-    /// The status of the response.
+    /// The HTTP status of the response.
     pub status: StatusCode,
-    /// The inside of the main element. The browser follows a link with the attribute `data-follow`
-    /// at once.
+    /// The HTML inside the `<main>` element. The browser follows a link with the attribute
+    /// `data-follow` at once.
     pub html: String,
 }
 
-/// The further tabs of a program.
+/// The tabs that an application adds to the web UI.
 pub trait Tabs: Send + Sync {
-    /// The tabs, in the order of their links.
+    /// Returns the tabs, in the order of their links.
     fn list(&self) -> &'static [Tab];
 
-    /// The style sheet of the tabs. They have that of the status page, too.
+    /// Returns the style sheet of the tabs, which applies in addition to that of the status page.
     fn style(&self) -> &'static str;
 
-    /// Draws a tab for the query of its URL. Every user can ask for it, also while access is
-    /// closed. So it must only show what the visitor may read.
+    /// Renders a tab for the query of its URL. Every user can request a tab, also while
+    /// authentication is enabled. So a tab must only show data that the visitor may read.
     fn draw(self: Arc<Self>, tab: Tab, query: String, visitor: Visitor) -> BoxFuture<TabContent>;
 }
 
-/// Everything of a page but its main element.
+/// The layout around the `<main>` element of a page: title, header and links to the tabs.
 pub(crate) struct Frame<'a> {
     pub(crate) node: u64,
     pub(crate) title: &'a str,
     pub(crate) current: Tab,
     /// The tabs that the visitor may open.
     pub(crate) tabs: Vec<Tab>,
-    /// The user for whom the page is drawn; empty if it is the same for all.
+    /// The user for whom the page is rendered; empty if the page is the same for all users.
     pub(crate) user: &'a str,
 }
 
 impl Frame<'_> {
-    /// The whole page, with this main element.
+    /// Renders the whole HTML page around the element `main`.
     pub(crate) fn around(&self, main: &str) -> String {
         let node = self.node;
         let title = text(self.title);
@@ -125,7 +126,8 @@ impl Frame<'_> {
     }
 }
 
-/// Answers the request for a tab. `may_monitor` tells whether the visitor may open [`CLUSTER`].
+/// Responds to the request for a tab. `may_monitor` tells whether the visitor may open
+/// [`CLUSTER_TAB`].
 pub(crate) async fn respond(
     tabs: &Arc<dyn Tabs>,
     tab: Tab,
@@ -145,12 +147,12 @@ pub(crate) async fn respond(
     };
     if is_from_other_site(request.headers()) {
         let page = frame.around(&ask_to_continue(tab, request.uri()));
-        return answer(StatusCode::FORBIDDEN, HTML, page);
+        return build_response(StatusCode::FORBIDDEN, HTML, page);
     }
 
     if is_alias_of_localhost(request.headers()) {
         let page = r#"<main class="status"><p>Open this page as localhost.</p></main>"#;
-        return answer(StatusCode::FORBIDDEN, HTML, frame.around(page));
+        return build_response(StatusCode::FORBIDDEN, HTML, frame.around(page));
     }
 
     let query = request.uri().query().unwrap_or_default();
@@ -162,30 +164,33 @@ pub(crate) async fn respond(
 
     // The script of the page fetches only the part that changes.
     if query.split('&').any(|parameter| parameter == "part=main") {
-        answer(content.status, HTML, main)
+        build_response(content.status, HTML, main)
     } else {
-        answer(content.status, HTML, frame.around(&main))
+        build_response(content.status, HTML, frame.around(&main))
     }
 }
 
-/// Whether a browser says that the page of another site has caused a request. That page cannot read
-/// the answer. But it could measure the time, and so guess the data with the visitor's rights.
+/// Whether the browser's headers mark a request as cross-site. The other site cannot read the
+/// response. But it could measure the response time, and so guess data that the visitor may read.
 fn is_from_other_site(headers: &HeaderMap) -> bool {
     let site = headers.get("sec-fetch-site");
     let is_other = site.is_some_and(|site| site != "none" && site != "same-origin");
     is_other || headers.contains_key(header::ORIGIN)
 }
 
-/// Whether a request names an address such as `0.0.0.0` or `[::ffff:127.0.0.1]`. It reaches a node
-/// on `localhost`, but a browser does not say which site has caused the request.
+/// Whether the `Host` header is an address such as `0.0.0.0` or `[::ffff:127.0.0.1]`. Such an
+/// address reaches a node on `localhost`, but a browser does not say which site has caused the
+/// request.
 fn is_alias_of_localhost(headers: &HeaderMap) -> bool {
-    let host = headers.get(header::HOST);
-    let host = host.and_then(|host| Authority::try_from(host.as_bytes()).ok());
+    let host = headers
+        .get(header::HOST)
+        .and_then(|host| Authority::try_from(host.as_bytes()).ok());
     let address = host.and_then(|host| host_of(host.host()).parse::<IpAddr>().ok());
     address.is_some_and(|address| address.is_unspecified() || address.to_canonical() != address)
 }
 
-/// A main element without data, for a visitor who has followed a link from another site.
+/// Renders a `<main>` element with only a link to continue, for a visitor who has followed a link
+/// from another site.
 fn ask_to_continue(tab: Tab, uri: &Uri) -> String {
     let path = tab.path;
     let query = text(uri.query().unwrap_or_default());

@@ -2,7 +2,7 @@
 //! of a node.
 //!
 //! A connection stays on one thread, with all tasks that it starts. So these tasks run between two
-//! of its reads, and the limits on reads also limit what waits for them.
+//! reads from the connection, and the limits on reads also bound the number of waiting tasks.
 
 use std::thread;
 
@@ -10,10 +10,11 @@ use raft_node_runtime::RuntimeThread;
 use tokio::runtime::Handle;
 use tracing::warn;
 
-/// More threads would only wait for the node loop.
+/// The maximum number of handler threads. More threads would only wait for the node loop.
 const THREADS_MAX: usize = 4;
 
-/// The current thread, and further ones that start with their first connection.
+/// The pool of threads that serve a handler's connections: the current thread, and extra threads
+/// that start with their first connection.
 pub(crate) struct HandlerThreads {
     count: usize,
     further: Vec<RuntimeThread>,
@@ -21,7 +22,8 @@ pub(crate) struct HandlerThreads {
 }
 
 impl HandlerThreads {
-    /// Takes half of the cores. The others are for the node loop and the disk.
+    /// Creates a pool that uses half of the CPU cores. The others are for the node loop and the
+    /// disk.
     pub(crate) fn for_this_machine() -> Self {
         Self::for_cores(thread::available_parallelism().map_or(1, usize::from))
     }
@@ -34,7 +36,7 @@ impl HandlerThreads {
         }
     }
 
-    /// The runtime for the next connection. The threads take turns.
+    /// Returns the runtime for the next connection. Threads are chosen round-robin.
     pub(crate) fn next(&mut self) -> Handle {
         let turn = self.connections % self.count;
         self.connections += 1;

@@ -1,28 +1,31 @@
-//! When a cluster was created or restored, in microseconds since 1970.
+//! The time at which a cluster was created or restored, in microseconds since 1970.
 //!
 //! The revisions of a restored store and the fencing tokens of leaders count from this time. A
 //! backup does not know what has happened after it, such as an earlier restore. But the time rises
 //! faster than revisions and terms, so it is above all their numbers. It stays below 2⁵³, so a
 //! double holds it exactly. Revisions use a coarser unit: see [`to_revision`].
 //!
-//! The data directories are created at different times, and all nodes must use the same one. So
-//! each has its time in its incarnation. All members know those of the first membership.
+//! The data directories are created at different times, but all nodes must use the same time. So
+//! each directory's incarnation contains its creation time, and all members know the incarnations
+//! in the initial membership.
 
 use std::time::SystemTime;
 
 use raft_core::{Incarnation, Membership};
 
-/// The lower bits of an incarnation are random. The others are the time in milliseconds.
+/// The number of random low bits in an incarnation. The other bits are the time in milliseconds.
 const RANDOM_BITS: u32 = 21;
 /// The start of 2025, in milliseconds since 1970. A clock before that was never set.
 const EPOCH_MILLIS: u64 = 1_735_689_600_000;
-/// Lower incarnations have no time.
+/// The lowest incarnation that contains a creation time. Lower ones are entirely random.
 const EARLIEST: u64 = EPOCH_MILLIS << RANDOM_BITS;
 
-/// Some clients of etcd round revisions from here on, because Lua prints only 14 digits.
+/// The first revision with 15 digits. Some etcd clients round such revisions, because Lua prints
+/// only 14 digits.
 const SHORT_REVISIONS_END: u64 = 10_u64.pow(14);
-/// With this unit, the clock stays below [`SHORT_REVISIONS_END`] until 2056. It stays ahead of a
-/// cluster that averages fewer than 100,000 revisions per second.
+/// The unit of time that one revision stands for. With it, the clock stays below
+/// [`SHORT_REVISIONS_END`] until 2056, and stays ahead of a cluster that averages fewer than
+/// 100,000 revisions per second.
 const MICROS_PER_REVISION: u64 = 10;
 
 /// The incarnation of a data directory that is created at this time. It is never 0.
@@ -37,7 +40,7 @@ pub fn incarnation_at(time: SystemTime, random: u64) -> Incarnation {
     }
 }
 
-/// When a data directory was created. 0 if its clock was not set.
+/// The creation time of a data directory, in microseconds since 1970. 0 if its clock was not set.
 #[must_use]
 pub fn of_directory(incarnation: Incarnation) -> u64 {
     if incarnation.0 < EARLIEST {
@@ -46,7 +49,8 @@ pub fn of_directory(incarnation: Incarnation) -> u64 {
     (incarnation.0 >> RANDOM_BITS) * 1000
 }
 
-/// The median of the first members, so that a minority of wrong clocks does no harm.
+/// The creation time of a cluster: the median of its initial members' times, so that a minority of
+/// wrong clocks does no harm.
 #[must_use]
 pub fn of_cluster(initial_membership: &Membership) -> u64 {
     let members = initial_membership.members();
@@ -59,8 +63,8 @@ pub fn of_cluster(initial_membership: &Membership) -> u64 {
 
 /// Converts a creation time to a revision, for a store that was restored at `revision`.
 ///
-/// It counts units of 10 µs since 2025. But release 0.1.0 counted microseconds since 1970, and
-/// revisions must never decrease. So a store that has reached 10¹⁴ keeps that rule.
+/// The revision counts units of 10 µs since 2025. But release 0.1.0 counted microseconds since
+/// 1970, and revisions must never decrease. So a store that has reached 10¹⁴ keeps that rule.
 #[must_use]
 pub fn to_revision(time: u64, revision: u64) -> u64 {
     if revision >= SHORT_REVISIONS_END {

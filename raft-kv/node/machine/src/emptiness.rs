@@ -14,17 +14,19 @@ const NOT_EMPTY: &str = "`StateMachine::empty` has returned a state machine that
     If it shares the live state, a restore would undo acknowledged commands. \
     Create a new state in `empty`, the same each time, and share it in `StateMachine::activate`";
 
-/// What all copies of one state machine know about its `empty`.
+/// Detects whether [`StateMachine::empty`] returns a non-empty state. All copies of one state
+/// machine share this check.
 #[derive(Debug, Default)]
 pub(crate) struct EmptinessCheck {
     /// The hash of an empty state machine, from before any command was applied.
     expected: Option<u64>,
-    /// A shared state may look empty again later, as a queue does.
+    /// Whether any inspected copy was not empty. The flag is never reset, because a shared state
+    /// may look empty again later, as a queue does.
     has_failed: AtomicBool,
 }
 
 impl EmptinessCheck {
-    /// `machine` has applied nothing.
+    /// Records the hash of an empty state. `machine` must not have applied any command.
     pub(crate) fn new(machine: &impl StateMachine) -> Self {
         if !machine.may_share_state() {
             return Self::default();
@@ -43,7 +45,7 @@ impl EmptinessCheck {
         }
     }
 
-    /// Looks at a result of `empty`.
+    /// Compares a result of `StateMachine::empty` with the recorded hash, and remembers a mismatch.
     pub(crate) fn inspect(&self, empty: &impl StateMachine) {
         if !self.has_failed.load(Ordering::Relaxed)
             && let Some(expected) = self.expected
@@ -64,7 +66,8 @@ impl EmptinessCheck {
     }
 }
 
-/// None if the state machine fails or panics, which the node reports when it needs a snapshot.
+/// Hashes a state machine's content. Returns `None` if it fails or panics, which the node reports
+/// when it needs a snapshot.
 fn hash(machine: &impl StateMachine) -> Option<u64> {
     let hash = || {
         machine.content_hash().or_else(|| {
@@ -76,7 +79,7 @@ fn hash(machine: &impl StateMachine) -> Option<u64> {
     catch_unwind(AssertUnwindSafe(hash)).ok()?
 }
 
-/// Hashes bytes without their order, because an initial state may have items in a `HashMap`.
+/// Hashes bytes regardless of their order, because an initial state may have items in a `HashMap`.
 #[derive(Default)]
 struct ByteSum(HashSum);
 

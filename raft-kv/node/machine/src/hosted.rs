@@ -1,4 +1,4 @@
-//! What a node needs from a state machine, beyond what programs implement.
+//! The interface through which a node runs a state machine, and the type-erased [`AnyMachine`].
 
 use std::any::Any;
 use std::sync::Arc;
@@ -14,8 +14,8 @@ use crate::emptiness::EmptinessCheck;
 use crate::hash::{Build, hash_identity};
 use crate::{ApplyError, StateMachine, StateSnapshot};
 
-/// A state machine as [`Sessions`](crate::Sessions) runs it. Programs do not implement this:
-/// [`AnyMachine`] does it for them.
+/// A state machine with the authorization hooks that [`Sessions`](crate::Sessions) needs.
+/// Applications do not implement this trait: [`AnyMachine`] does it for them.
 pub trait Hosted: StateMachine + Sized {
     /// The kind of state, which its snapshots record.
     const KIND: StateKind;
@@ -32,21 +32,23 @@ pub trait Hosted: StateMachine + Sized {
         command: &Bytes,
     ) -> Result<Self::Output, ApplyError>;
 
-    /// Whether this user may have a session, or with `compares`, let all replicas hash their
-    /// states.
+    /// Whether the user may open or end a session, or with `is_hash_request`, make all replicas
+    /// hash their states.
     fn admits(&self, user: &[u8], compares: bool) -> bool;
 
-    /// Whether only users with a name may send commands.
+    /// Whether authentication is enabled, so that only named users may send commands.
     fn needs_users(&self) -> bool;
 }
 
 /// Checks a command before it reaches the log, as [`StateMachine::validate`] does.
 pub type Validator = Arc<dyn Fn(&[u8]) -> Result<(), String> + Send + Sync>;
 
-/// A state machine of any type. A node runs this, so that its code is compiled only once.
+/// A type-erased state machine. With it, the node's code is compiled once, and not for each state
+/// machine type.
 pub struct AnyMachine<O = Encoded> {
     machine: Box<dyn StateMachine<Output = O>>,
-    // A trait object lacks these three functions.
+    // `empty`, `build_id` and `validator` need the concrete type, so a trait object cannot provide
+    // them.
     empty: fn(&Self) -> Self,
     build_id: fn() -> u64,
     validator: Validator,
@@ -56,7 +58,7 @@ pub struct AnyMachine<O = Encoded> {
 }
 
 impl<O: Send + 'static> AnyMachine<O> {
-    /// Hides the type of a state machine that has applied nothing.
+    /// Erases the type of a state machine, which must not have applied any command.
     pub fn new<M: StateMachine<Output = O>>(machine: M) -> Self {
         let emptiness = Arc::new(EmptinessCheck::new(&machine));
         Self::with_check(machine, emptiness)
@@ -77,7 +79,7 @@ impl<O: Send + 'static> AnyMachine<O> {
         }
     }
 
-    /// Identifies the code of the state machine.
+    /// Identifies the build of the state machine: its executable, version and output type.
     #[must_use]
     pub fn build(&self) -> Build {
         Build {
@@ -91,12 +93,12 @@ impl<O: Send + 'static> AnyMachine<O> {
         (&*self.machine as &dyn Any).downcast_ref()
     }
 
-    /// Like [`downcast_ref`](Self::downcast_ref), for changing it.
+    /// Like [`downcast_ref`](Self::downcast_ref), but returns a mutable reference.
     pub fn downcast_mut<M: StateMachine>(&mut self) -> Option<&mut M> {
         (&mut *self.machine as &mut dyn Any).downcast_mut()
     }
 
-    /// The function that checks commands for the hidden type.
+    /// The [`StateMachine::validate`] function of the concrete type.
     pub fn validator(&self) -> Validator {
         self.validator.clone()
     }
@@ -112,7 +114,8 @@ impl<O: Send + 'static> StateMachine for AnyMachine<O> {
     type Output = O;
 
     fn apply(&mut self, at: LogId, command: &Bytes) -> Result<O, ApplyError> {
-        // A shared state may happen to be empty at each restore, so look at other times too.
+        // A shared state may happen to be empty at each restore, so also check `empty` between
+        // commands.
         if self.commands_applied.is_power_of_two() {
             self.emptiness.inspect(&self.empty());
         }
@@ -191,7 +194,8 @@ impl<O: Send + 'static> StateMachine for AnyMachine<O> {
     }
 }
 
-/// The state of a program has no users. The node has admitted each sender of a command.
+/// An application's state machine has no users. The node has already authorized the sender of each
+/// command.
 impl<O: Send + 'static> Hosted for AnyMachine<O> {
     const KIND: StateKind = StateKind::Machine;
 

@@ -1,9 +1,9 @@
 //! The state machines that a node replicates, with sessions, snapshots and backups.
 //!
-//! This crate is internal, and has no stable API. Programs use `raft-node`.
+//! This crate is internal, and has no stable API. Applications use `raft-node`.
 //!
 //! - [`StateMachine`]: what a node replicates. [`State`] is the simple way to write one.
-//! - [`Hosted`]: what a node needs beyond that. [`AnyMachine`] adds it to any state machine.
+//! - [`HostedMachine`]: what a node needs in addition. [`AnyMachine`] adds it to any state machine.
 //! - [`Sessions`]: make retries safe. A [`SessionTable`] does that without a state machine.
 //! - [`wire`]: the encodings of memberships, and of the headers of snapshots.
 //! - [`backup_file`]: reads, writes and verifies backups.

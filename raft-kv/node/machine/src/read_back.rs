@@ -1,4 +1,4 @@
-//! Restores a snapshot once, before anything depends on it.
+//! Verifies a new snapshot by restoring it, before anything depends on it.
 //!
 //! Another thread reads the bytes while they are written, so only a few chunks are in memory.
 
@@ -12,7 +12,7 @@ use raft_core::LogId;
 use crate::{StateMachine, StateSnapshot};
 
 const CHUNK_BYTES_MAX: usize = 64 << 10;
-/// How far the writer may be ahead of the reader.
+/// The maximum number of chunks by which the writer may be ahead of the reader.
 const CHUNKS_MAX: usize = 4;
 
 /// Returns a snapshot that writes the same bytes, and then fails unless `empty` can restore them.
@@ -37,7 +37,7 @@ pub fn with_read_back(
 /// Restores a state machine that has applied nothing from the bytes of a snapshot.
 ///
 /// # Errors
-/// The state machine has failed, or has left bytes that would be missing in its state.
+/// Fails if the restore fails, or leaves a part of the snapshot unread.
 pub fn restore_all(
     empty: &mut impl StateMachine,
     last: LogId,
@@ -54,7 +54,7 @@ pub fn restore_all(
 /// Writes a snapshot to `out`, and lets `read` read the same bytes on another thread.
 ///
 /// # Errors
-/// Writing has failed, or else `read`.
+/// Returns the error of the write, or else the error of `read`.
 pub fn read_while_writing<T: Send>(
     snapshot: StateSnapshot,
     out: &mut dyn Write,
@@ -79,10 +79,11 @@ pub fn read_while_writing<T: Send>(
     })
 }
 
-/// None follows the last chunk of a complete snapshot.
+/// A chunk of a snapshot. `None` marks the end of a complete snapshot.
 type Chunk = Option<Vec<u8>>;
 
-/// Sends a copy of what it writes. A reader that has ended early reports the reason itself.
+/// A writer that also sends a copy of its bytes to the reading thread. It ignores a reader that has
+/// ended early, because that reader reports its own error.
 struct Tee<'a> {
     out: &'a mut dyn Write,
     sender: SyncSender<Chunk>,
@@ -116,10 +117,11 @@ impl Write for Tee<'_> {
     }
 }
 
-/// Unlike a pipe, it fails if the writer does. So no state machine decodes half of a snapshot.
+/// Reads the chunks that a [`Tee`] sends. Unlike a pipe, it fails if the writer fails, so no state
+/// machine takes half of a snapshot for a complete one.
 struct ChunkReader {
     chunks: Receiver<Chunk>,
-    /// None at the end.
+    /// The chunk that is being read. `None` after the end of the snapshot.
     current: Option<Cursor<Vec<u8>>>,
 }
 

@@ -76,8 +76,8 @@ pub trait StateMachine: Any + Send {
         1
     }
 
-    /// Both versions in force. Only [`Sessions`](crate::Sessions) keeps the toolkit version, so
-    /// any other state machine has no toolkit version to raise.
+    /// Returns the current cluster version and toolkit version. Only [`Sessions`](crate::Sessions)
+    /// keeps the toolkit version, so any other state machine reports the first one.
     #[doc(hidden)]
     fn format_versions(&self) -> FormatVersions {
         FormatVersions {
@@ -86,9 +86,9 @@ pub trait StateMachine: Any + Send {
         }
     }
 
-    /// Returns the command that raises the [cluster version](Self::version) to `version`, or `None`
-    /// if the cluster has already reached it. The leader proposes the command when all members
-    /// support `version`. The default returns `None`, so the cluster version never changes.
+    /// Returns the command that upgrades the [cluster version](Self::version) to `version`, or
+    /// `None` if the cluster has already reached it. The leader proposes the command when all
+    /// members support `version`. The default returns `None`, so the cluster version never changes.
     fn upgrade_command(&self, version: u16) -> Option<Bytes> {
         let _ = version;
         None
@@ -140,20 +140,22 @@ pub trait StateMachine: Any + Send {
         self.release().version_max.into()
     }
 
-    /// A hash for each part of the output's type. A replay compares its outputs with those of the
-    /// previous build only if no part is gone. By default, it always compares them.
+    /// Returns a hash for each component of the output's type. A log replay compares its outputs
+    /// with those of the previous build only if all of that build's hashes are still present. By
+    /// default, it always compares them.
     #[doc(hidden)]
     fn output_shape(&self) -> Vec<u64> {
         Vec::new()
     }
 
-    /// Whether a restore could change what this state machine shares with another one.
+    /// Whether instances may share mutable state, so that a restore into one could change another.
     #[doc(hidden)]
     fn may_share_state(&self) -> bool {
         true
     }
 
-    /// Passes the toolkit version in force, on which the encoding of a `State` depends.
+    /// Tells the state machine the current toolkit version, on which the encoding of a `State`
+    /// depends.
     #[doc(hidden)]
     fn set_toolkit_version(&mut self, version: u8) {
         let _ = version;
@@ -183,7 +185,7 @@ pub trait StateMachine: Any + Send {
     /// [restores](Self::restore) a snapshot into it while `self` still serves reads.
     ///
     /// The new state machine must share no state with `self`, because the node also restores
-    /// temporary copies to verify snapshots. The node refuses to restore into a state machine that
+    /// temporary copies to verify snapshots. The node rejects a restore into a state machine that
     /// is not empty. To share the state with your application, use [`activate`](Self::activate).
     fn empty(&self) -> Self
     where
@@ -215,7 +217,8 @@ type Write = dyn FnOnce(&mut dyn io::Write) -> io::Result<()> + Send;
 /// The state at one moment, to be written to a snapshot by another thread.
 pub struct StateSnapshot {
     write: Box<Write>,
-    /// Whether writing it fails unless the state could be restored.
+    /// Whether the write function itself verifies that the state can be restored, so that no
+    /// read-back is needed.
     pub(crate) verifies_itself: bool,
 }
 

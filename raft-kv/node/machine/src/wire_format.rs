@@ -72,7 +72,7 @@
 //! | what | bytes |
 //! |---|---|
 //! | a command | a value, and the byte 0 |
-//! | the command that raises the version | the version `u16`, and the byte 1 |
+//! | the command that upgrades the version | the version `u16`, and the byte 1 |
 //! | an output | a value; or `0xFF`, and a text that says why it cannot be encoded |
 //! | the state | the version in force `u16`, the version of the state's type `u16`, and a value |
 //!
@@ -104,7 +104,7 @@
 //! A restored state is the file `restored.state` in the directory of a restored node, until its
 //! cluster exists. It is also a snapshot file. Its term is 1, and its index is the one at which the
 //! log of the new cluster begins. Its payload is a head and the bytes of the state machine, with a
-//! raised revision, no sessions, and that index as the applied index:
+//! higher revision, no sessions, and that index as the applied index:
 //!
 //! | offset | bytes | what |
 //! |---|---|---|

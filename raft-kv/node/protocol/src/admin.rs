@@ -1,11 +1,12 @@
-//! The requests of operators.
+//! Administrative requests and their replies: membership changes, leadership transfer, divergence
+//! checks and scrubbing.
 
 use serde::{Deserialize, Serialize};
 
 use crate::wire::protocol_2;
 use crate::{FileCheck, MemberStatus};
 
-/// The longest pause of replacements: a day.
+/// The longest pause of the automatic replacement of dead voters: a day.
 pub const PAUSE_MS_MAX: u64 = 24 * 60 * 60 * 1000;
 
 /// An operator's request to the leader. Only one change runs at a time. A request that is already
@@ -15,20 +16,20 @@ pub enum Admin {
     /// Add the node at this address. It must have this id and not belong to another cluster. It
     /// becomes a learner. With `voter`, the leader promotes it when it has caught up. It replaces a
     /// member with the same id that lost its disk. Only `force` replaces a member that still
-    /// answers.
+    /// responds.
     ///
-    /// If no node answers there, the member is [unstarted](MemberStatus::is_unstarted) until one
-    /// does. It replaces no other member then.
+    /// If no node responds at the address, the member is [unstarted](MemberStatus::is_unstarted)
+    /// until one does. It replaces no other member then.
     AddMember {
-        /// The id of the node; 0 for whichever node answers at the address, or else a new one.
+        /// The id of the node; 0 for whichever node responds at the address, or else a new id.
         id: u64,
-        /// The address at which the other nodes reach it.
+        /// The address at which the other nodes reach the new member.
         address: String,
-        /// Whether it becomes a voter.
+        /// Whether the new member becomes a voter.
         voter: bool,
-        /// Whether it becomes a standby. Not together with `voter`.
+        /// Whether the new member becomes a standby. Cannot be combined with `voter`.
         standby: bool,
-        /// Whether to replace a member that answers.
+        /// Whether to replace a member that still responds.
         force: bool,
     },
     /// Promote a learner to a voter as soon as it has caught up.
@@ -36,21 +37,22 @@ pub enum Admin {
         /// The id of the learner.
         id: u64,
     },
-    /// Change the address of a member. The member must answer at the new address, unless `force` is
-    /// set.
+    /// Change the address of a member. The member must respond at the new address, unless `force`
+    /// is set.
     UpdateMember {
         /// The id of the member.
         id: u64,
         /// The new address.
         address: String,
-        /// Whether to change it even if the member does not answer there.
+        /// Whether to change the address even if the member does not respond there.
         force: bool,
     },
     /// Remove a member.
     RemoveMember {
         /// The id of the member.
         id: u64,
-        /// Whether to remove it even if fewer than a majority of the remaining voters answer now.
+        /// Whether to remove the member even if fewer than a majority of the remaining voters
+        /// respond.
         force: bool,
     },
     /// Transfer leadership.
@@ -58,33 +60,34 @@ pub enum Admin {
         /// The id of the next leader; 0 to let the leader choose.
         to: u64,
     },
-    /// Let every member hash its whole state after the same log entry, to compare them.
+    /// Make every member hash its whole state after the same log entry, to detect replica
+    /// divergence.
     HashState,
     /// Make a learner a standby, or an ordinary learner again. The leader replaces a dead voter by
     /// a standby.
     SetStandby {
         /// The id of the learner.
         id: u64,
-        /// Whether it is a standby afterwards.
+        /// Whether the learner is a standby afterwards.
         standby: bool,
     },
-    /// Replace no dead voter for a time. It takes the place of an earlier pause.
+    /// Pause the automatic replacement of dead voters by standbys. This overrides an earlier pause.
     PauseReplacements {
-        /// The time from now on, at most [`PAUSE_MS_MAX`]; 0 to end a pause.
+        /// The length of the pause from now on, at most [`PAUSE_MS_MAX`]; 0 to end a pause.
         pause_ms: u64,
     },
-    /// Report on the last check of the node's files that an operator has started. Unlike the other
-    /// requests, this one is for the node that receives it, which need not lead.
+    /// Report on the last scrub of the node's files that an operator has started. Unlike the other
+    /// requests, this one is for the node that receives it, which need not be the leader.
     CheckFiles {
-        /// Whether to start a check first, unless one is in progress.
+        /// Whether to start a scrub first, unless one is in progress.
         start: bool,
     },
     /// Set the priority of a member. Leadership returns to a voter with a higher priority. A leader
-    /// of release 0.1.0 refuses this request.
+    /// of release 0.1.0 rejects this request.
     SetPriority {
         /// The id of the member.
         id: u64,
-        /// Its priority; 0 is the default and the lowest.
+        /// The member's new priority; 0 is the default and the lowest.
         priority: u8,
     },
 }
@@ -94,7 +97,7 @@ pub enum Admin {
 pub enum AdminReply {
     /// The membership after the request.
     Members {
-        /// Whether the request changed it.
+        /// Whether the request changed the membership.
         changed: bool,
         /// All members.
         #[serde(with = "protocol_2::members")]
@@ -109,9 +112,9 @@ pub enum AdminReply {
     /// Each member hashes its state after this log entry, as soon as it has applied it. Its status
     /// shows the hash ([`hashes`](crate::NodeStatus::hashes)).
     Hashing {
-        /// The log index.
+        /// The index of the log entry after which the members hash their states.
         at: u64,
     },
-    /// The last check of the files. None if no operator has started one since the node's start.
+    /// The report of the last scrub. `None` if no operator has started one since the node started.
     FileCheck(Option<FileCheck>),
 }

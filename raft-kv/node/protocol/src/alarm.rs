@@ -11,7 +11,7 @@ use crate::wire::packed;
 pub struct Alarm {
     /// The member that the admin has named; it need not exist.
     pub member: u64,
-    /// What is refused.
+    /// The kind of the alarm, which determines the writes that are rejected.
     pub kind: AlarmKind,
 }
 
@@ -50,8 +50,8 @@ impl fmt::Display for AlarmKind {
     }
 }
 
-/// Decodes the alarms of a status, without those that only a newer release knows. The problems of
-/// the status still describe them. In a command, an unknown kind is an error.
+/// Decodes the alarms of a status, and skips those that only a newer release knows. The problems in
+/// the status still describe the skipped alarms. In a command, an unknown kind is an error.
 pub(crate) fn known_alarms<'de, D: Deserializer<'de>>(from: D) -> Result<Vec<Alarm>, D::Error> {
     #[derive(Deserialize)]
     struct AnyAlarm {

@@ -5,34 +5,35 @@ use serde::{Deserialize, Serialize};
 
 use crate::{LogOperation, RequestError};
 
-/// The id of a session: the log index of the entry that registered it. 0 is none.
+/// The id of a client session: the log index of the entry that registered it. 0 means no session.
 pub type SessionId = u64;
 
-/// Marks a command of the program that has no session. The node's own commands have the number 0,
-/// and a request to hash the state has 1.
+/// The sequence number that marks an application's command without a session. The node's own
+/// commands have the number 0, and a request to hash the state has 1.
 const PROGRAM_SEQUENCE: u64 = 2;
 
 /// A command as the log holds it: an operation, with the numbers that make a retry safe.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Command<O> {
-    /// The session it belongs to; 0 for a command that opens one, and for those that a leader
-    /// proposes by itself.
+    /// The command's session. It is 0 for a command that opens a session, and for commands that the
+    /// leader itself proposes.
     pub session: SessionId,
-    /// Its number within the session, from 1. A retry has the same number, and the command is
-    /// applied once. Without a session, it tells the kinds of commands apart.
+    /// The command's sequence number within its session, from 1. A retry has the same number, and
+    /// the command is applied once. Without a session, the number tells the kinds of commands
+    /// apart.
     pub sequence: u64,
     /// The client has the replies to all commands below this number, so they can be discarded.
     pub first_outstanding: u64,
-    /// The user who sends it. Empty for clients without TLS, and for what leaders propose by
-    /// themselves.
+    /// The user who sends the command. Empty for clients without TLS, and for commands that the
+    /// leader itself proposes.
     pub principal: Bytes,
-    /// What to do. None: if `session` is not 0, end it. If it is 0, open one, or hash the state if
-    /// `sequence` is not 0.
+    /// The operation for the state machine. A command without one ends its session. With session 0,
+    /// it opens a session, or requests a state hash if `sequence` is not 0.
     pub operation: Option<O>,
 }
 
 impl<O: LogOperation> Command<O> {
-    /// Opens a session. The reply is [`SessionReply::Registered`].
+    /// Creates the command that opens a session. The reply is [`SessionReply::Registered`].
     #[must_use]
     pub fn register_session() -> Self {
         Self::end_session(0)
@@ -49,7 +50,8 @@ impl<O: LogOperation> Command<O> {
         }
     }
 
-    /// Lets every replica hash its whole state. The reply is [`SessionReply::Hashed`].
+    /// Creates the command that makes every replica hash its whole state. The reply is
+    /// [`SessionReply::Hashed`].
     #[must_use]
     pub fn hash_state() -> Self {
         Self {
@@ -58,7 +60,8 @@ impl<O: LogOperation> Command<O> {
         }
     }
 
-    /// A command of the program on the leader, which appends it only once.
+    /// Creates a command that an application proposes directly on the leader. It needs no session,
+    /// because the leader appends it only once.
     #[must_use]
     pub fn without_session(operation: O) -> Self {
         Self {
@@ -70,7 +73,7 @@ impl<O: LogOperation> Command<O> {
         }
     }
 
-    /// Ends a session.
+    /// Creates the command that ends a session.
     #[must_use]
     pub fn end_session(session: SessionId) -> Self {
         Self {
@@ -83,18 +86,18 @@ impl<O: LogOperation> Command<O> {
     }
 }
 
-/// A reply that does not come from the state machine.
+/// A reply from the session layer, for a command that did not reach the state machine.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum SessionReply {
     /// The session is open.
     Registered {
-        /// Its id.
+        /// The id of the new session.
         session: SessionId,
     },
     /// The session is closed.
     Ended,
-    /// There is no such session, or it has ended, or it belongs to another user. The command was
-    /// not applied *now*, but an earlier try may have been.
+    /// The session does not exist, has ended, or belongs to another user. The command was not
+    /// applied *now*, but an earlier attempt may have been.
     Expired,
     /// The command was applied earlier, and its reply is no longer kept: the client has
     /// acknowledged it, or it was too large.
@@ -106,12 +109,12 @@ pub enum SessionReply {
     Hashed,
 }
 
-/// Checks the numbers of a command, which do not depend on the state machine.
+/// Validates the session id and the sequence numbers of a client's command.
 ///
 /// # Errors
 /// [`RequestError::Invalid`].
 pub fn validate_numbers<O, E>(command: &Command<O>) -> Result<(), RequestError<E>> {
-    let invalid = |why: &str| Err(RequestError::Invalid(why.to_owned()));
+    let invalid = |reason: &str| Err(RequestError::Invalid(reason.to_owned()));
     if command.operation.is_none() {
         return match command.sequence {
             0 => Ok(()),

@@ -1,4 +1,4 @@
-//! Why a request failed.
+//! The errors with which a node responds to a request.
 
 use serde::{Deserialize, Serialize};
 
@@ -36,7 +36,7 @@ pub enum RequestError<E = Never> {
     /// be.
     #[error("the leader changed during the request; it may have been applied, or may still be")]
     Unknown,
-    /// A change of the leader interrupted the read. Try again.
+    /// A leader change interrupted the read. Try again.
     #[error("the read could not be confirmed; ask again")]
     ReadFailed,
     /// The request is not valid. Not applied, and a retry does not help.
@@ -50,7 +50,7 @@ pub enum RequestError<E = Never> {
     TooLarge {
         /// The part that is too large.
         what: String,
-        /// Its size in bytes.
+        /// The size of that part, in bytes.
         bytes: u64,
         /// The limit in bytes.
         max: u64,
@@ -66,8 +66,8 @@ pub enum RequestError<E = Never> {
     /// applied, and an immediate retry does not help.
     #[error(transparent)]
     App(E),
-    /// An operator's request does not fit the state of a node or of the membership. Not applied, and a
-    /// retry does not help.
+    /// An operator's request conflicts with the state of a node or with the membership. Not
+    /// applied, and a retry does not help.
     #[error("{0}")]
     Conflict(Box<Problem>),
 }
@@ -117,7 +117,7 @@ pub struct LeaderHint {
     pub address: String,
 }
 
-/// Checks a length, in bytes.
+/// Checks that a part of a request, which `what` names, has at most `max` bytes.
 ///
 /// # Errors
 /// [`RequestError::TooLarge`].

@@ -1,4 +1,4 @@
-//! The check of a node's files.
+//! The report of a scrub, in which a node reads all its files to detect corruption.
 
 use serde::{Deserialize, Serialize};
 
@@ -28,7 +28,7 @@ pub enum FileKind {
 }
 
 impl FileKind {
-    /// All known kinds.
+    /// All kinds of files that this release knows.
     pub const ALL: [Self; 7] = [
         Self::Segment,
         Self::Superblock,

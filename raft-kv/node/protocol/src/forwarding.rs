@@ -6,15 +6,16 @@ use raft_net_tcp::Frame;
 use crate::release::ProtocolVersion;
 use crate::wire::{kind, packed};
 
-/// The first byte of a [`ForwardRequest`]. The ordinary information of a client starts with 1.
+/// The first byte of a [`ForwardRequest`]. A client's ordinary hello starts with 1.
 const VERSION: u8 = 2;
 
-/// What a client sends in the handshake to reach another member than the node that answers.
+/// A client's request, sent in the handshake, that the node forward the connection to another
+/// member.
 #[derive(Clone, PartialEq, Eq)]
 pub struct ForwardRequest {
-    /// The address of that member in the membership.
+    /// The address of the target member, as the membership lists it.
     pub address: String,
-    /// What the client would send to that member: its user and its token.
+    /// The client's hello for the target member: its user and its token.
     pub hello: Bytes,
 }
 
@@ -25,7 +26,8 @@ impl ForwardRequest {
         packed::pack_whole(&(VERSION, &self.address, &self.hello[..]))
     }
 
-    /// None if the application blob of a handshake is no valid request for forwarding.
+    /// Decodes the application blob of a handshake. Returns `None` if it is not a valid forwarding
+    /// request.
     #[must_use]
     pub fn decode(blob: &Bytes) -> Option<Self> {
         if blob.first() != Some(&VERSION) {
@@ -39,13 +41,15 @@ impl ForwardRequest {
     }
 }
 
-/// The body of the frame that confirms a [`ForwardRequest`]. All later frames use this protocol.
+/// Encodes the body of the frame that confirms a [`ForwardRequest`]. All later frames use
+/// `protocol`.
 #[must_use]
 pub fn encode_confirmation(protocol: ProtocolVersion) -> Bytes {
     Bytes::copy_from_slice(&(protocol as u16).to_le_bytes())
 }
 
-/// The protocol that a frame confirms. None for another frame, or for an unknown protocol.
+/// Decodes the protocol version in a forwarding confirmation. Returns `None` for any other frame,
+/// or for an unknown version.
 #[must_use]
 pub fn decode_confirmation(frame: &Frame) -> Option<ProtocolVersion> {
     let number = u16::from_le_bytes(frame.body[..].try_into().ok()?);

@@ -1,15 +1,15 @@
-//! What any client and any node exchange: requests, replies, status and errors.
+//! The protocol between clients and nodes: requests, replies, status and errors.
 //!
-//! This crate is internal. Programs use `raft-node` or `raft-kv-client`.
+//! This crate is internal. Applications use `raft-node` or `raft-kv-client`.
 //!
-//! - [`Request`] and [`Response`] have what every node knows. A [`Protocol`] adds the types of one
-//!   kind of state machine. [`Opaque`] is the protocol of programs with their own.
+//! - [`Request`] and [`Response`] cover what every node supports. A [`Protocol`] adds the types of
+//!   one kind of state machine. Applications with their own state machine use [`Opaque`].
 //! - [`wire`]: the encodings, with versions.
 //! - [`access`]: the names of users, and their tokens.
 //! - [`release`]: the name and the versions of this release.
 //!
-//! These types are sent as they are. A change of a field changes the format that `wire_format.rs`
-//! specifies.
+//! These types are serialized directly, so a change of a field changes the format that
+//! `wire_format.rs` specifies.
 
 #![allow(missing_docs)]
 

@@ -1,7 +1,7 @@
-//! The end of a backup that `etcdctl snapshot save` has written.
+//! The padding at the end of a backup that `etcdctl snapshot save` has written.
 //!
-//! `etcdctl` accepts only a file that consists of whole sectors and a checksum. So these follow the
-//! backup:
+//! `etcdctl` accepts only a file that consists of whole sectors and a checksum. So these fields
+//! follow the backup:
 //!
 //! | Bytes | What |
 //! |---|---|
@@ -12,16 +12,16 @@
 
 const SECTOR_BYTES: u64 = 512;
 pub const MAGIC: [u8; 8] = *b"RKV-ETCD";
-/// The length of the backup, and the magic.
+/// The size of the two fields before the checksum: the backup's length, and the magic.
 pub const FIELDS_BYTES: u64 = 16;
 pub const SHA256_BYTES: u64 = 32;
 
-/// What follows a backup of this length for `etcdctl`, except for the checksum.
+/// Returns the padding that `etcdctl` needs after a backup of this length, without the checksum.
 #[must_use]
 pub fn etcd_padding(backup_bytes: u64) -> Vec<u8> {
     let unpadded = backup_bytes + FIELDS_BYTES;
     let zeros = unpadded.next_multiple_of(SECTOR_BYTES) - unpadded;
-    let zeros = vec![0; usize::try_from(zeros).unwrap_or(0)];
+    let zeros = vec![0; usize::try_from(zeros).expect("the padding is shorter than a sector")];
     [&zeros[..], &backup_bytes.to_le_bytes(), &MAGIC].concat()
 }
 

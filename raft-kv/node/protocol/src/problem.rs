@@ -1,7 +1,7 @@
-//! What is wrong with a node or a cluster.
+//! Problems: conditions of a node or a cluster that an operator should know about.
 //!
-//! Code decides by the [`ProblemKind`], so anybody may reword a text. A library only says what has
-//! happened. The program knows its flags and commands, and adds them with an [`Advisor`].
+//! Code matches on the [`ProblemKind`], so the text can be reworded freely. A library only says
+//! what has happened. The binary knows its flags and commands, and adds them with an [`Advisor`].
 
 use std::fmt;
 
@@ -38,7 +38,7 @@ pub enum ProblemKind {
     DiskSlow,
     /// A disk operation does not return.
     DiskHangs,
-    /// A task in the background has failed.
+    /// A background task has failed.
     TaskFailed,
     /// A file is corrupt, and has not been repaired yet.
     FileDamaged,
@@ -46,7 +46,7 @@ pub enum ProblemKind {
     EntriesLost,
     /// Applying a log entry requires a corrupt value, and no node has an intact copy.
     EntryNeedsLostValue,
-    /// No node has a copy of the present value of a key.
+    /// No node has a copy of the current value of a key.
     ValueLost,
     /// No node has a copy of a value in the history.
     OldValueLost,
@@ -58,7 +58,7 @@ pub enum ProblemKind {
     StateFull,
     /// A user has used at least 80 % of its storage quota.
     ShareNearLimit,
-    /// A renewal of the certificates has failed.
+    /// The node could not load its renewed certificates.
     CertificatesUnused,
     /// The certificate of the node expires soon.
     CertificateExpires,
@@ -84,7 +84,7 @@ pub enum ProblemKind {
     },
     /// The request is possible only after the new node has been started to join the cluster.
     MustJoin,
-    /// The leader makes this change of the membership only if it is forced.
+    /// The leader makes the requested membership change only if it is forced.
     NeedsForce,
     /// The node reaches no other member.
     Isolated,
@@ -100,7 +100,7 @@ pub enum ProblemKind {
     MemberWiped { node: u64, address: String },
     /// A standby has a new data directory. The leader adds it again automatically.
     StandbyWiped,
-    /// A node with another data directory runs in the place of a member.
+    /// A node with another data directory runs instead of a member.
     MemberReplaced {
         node: u64,
         address: String,
@@ -127,7 +127,7 @@ pub enum ProblemKind {
         tls: bool,
         promotable: bool,
     },
-    /// A member runs, but does not work as it should. Its own status may say why.
+    /// A member runs, but is unhealthy. Its own status may say why.
     MemberUnwell { address: String },
     /// A member has not applied all committed entries.
     MemberBehind,
@@ -143,7 +143,7 @@ pub enum ProblemKind {
     BackupNeedsMajority,
     /// The request is possible only if no node accepts plaintext connections.
     NeedsTlsEverywhere,
-    /// The node cannot hash its state, so the members cannot compare it.
+    /// The node cannot hash its state, so the divergence check cannot cover it.
     NotComparable,
     /// A command needs a version that is not in force yet.
     NeedsUpgrade,
@@ -164,7 +164,7 @@ pub enum ProblemKind {
 }
 
 impl ProblemKind {
-    /// A problem of this kind, without advice.
+    /// Creates a problem of this kind, without advice.
     pub fn with_text(self, text: impl Into<String>) -> Problem {
         Problem {
             kind: self,
@@ -205,7 +205,7 @@ impl Problem {
         self.text = format!("{what}, and no node that answers has a copy. Start all nodes");
     }
 
-    /// Puts several problems on one line.
+    /// Formats several problems on one line.
     #[must_use]
     pub fn join(problems: &[Self]) -> String {
         let texts: Vec<String> = problems.iter().map(Self::to_string).collect();
@@ -238,7 +238,8 @@ impl From<&str> for Box<Problem> {
 /// Supplies the advice that tells the operators of an application how to solve a problem. Commands
 /// in the advice are in backticks. The default advisor gives no advice.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-// Settings can be compared. No decision depends on whether two advisors are equal.
+// `PartialEq` only lets settings be compared. No decision depends on whether two advisors are
+// equal.
 #[allow(unpredictable_function_pointer_comparisons)]
 pub struct Advisor(Option<fn(&ProblemKind) -> Option<String>>);
 
@@ -249,7 +250,7 @@ impl Advisor {
         Self(Some(advice))
     }
 
-    /// The advice for this kind, if there is any.
+    /// Returns the advice for a kind of problem, if there is any.
     #[must_use]
     pub fn advice(self, kind: &ProblemKind) -> Option<String> {
         self.0.and_then(|advice| advice(kind))

@@ -1,4 +1,5 @@
-//! What a state machine adds to the requests and replies that every node knows.
+//! The [`Protocol`] trait, by which a kind of state machine adds its own requests, replies and
+//! errors.
 
 use std::fmt::Debug;
 
@@ -9,30 +10,30 @@ use serde::{Deserialize, Serialize};
 use crate::Request;
 use crate::wire::{Chunks, DecodeError, Encoded};
 
-/// A part of a request or a reply.
+/// The trait bounds of every value inside a request or a reply.
 pub trait Part: Clone + Eq + Debug + Send + Sync + Unpin + 'static {}
 
 impl<T: Clone + Eq + Debug + Send + Sync + Unpin + 'static> Part for T {}
 
 /// The types that the clients of one kind of state machine exchange with its nodes.
 pub trait Protocol: Part + Copy + Default {
-    /// Tells its requests from those of other protocols.
+    /// The protocol id, which distinguishes this protocol's requests from those of other protocols.
     const ID: u8;
-    /// What a node of this protocol says to a command or a request of another one.
+    /// The error message with which a node rejects a command or a request of another protocol.
     const OTHER_PROTOCOL: &'static str;
-    /// The names of its own kinds of requests in the metrics, see [`Kind::Service`].
+    /// The metric labels of this protocol's own kinds of requests, see [`RequestKind::Service`].
     const KINDS: &'static [&'static str];
-    /// Limit on the output of a command that a node sends, in bytes. None if the state machine
-    /// keeps its outputs small enough for a frame.
+    /// The maximum size of a command's output that a node sends, in bytes. `None` if the state
+    /// machine keeps its outputs small enough for a frame.
     const OUTPUT_BYTES_MAX: Option<usize>;
 
-    /// What a command does.
+    /// The operation in a command, which the state machine applies.
     type Operation: LogOperation;
     /// The state machine's reply to a command.
     type Output: Part;
     /// The requests that are not commands, such as reads.
     type Request: Part + Serialize + DeserializeOwned;
-    /// The replies to them.
+    /// The replies to the requests that are not commands.
     type Reply: Part + Serialize + DeserializeOwned;
     /// The errors that only this protocol has.
     type Error: AppError;
@@ -40,32 +41,32 @@ pub trait Protocol: Part + Copy + Default {
     /// Appends an output to `out`, as the state machine encodes it.
     fn encode_output(out: Vec<u8>, output: &Self::Output) -> Vec<Bytes>;
 
-    /// Decodes what the state machine has replied.
+    /// Decodes the state machine's output for a command.
     ///
     /// # Errors
-    /// What is wrong with the bytes.
+    /// Fails if the bytes are not a valid encoding.
     fn decode_output(bytes: Bytes) -> Result<Self::Output, DecodeError>;
 
-    /// How the metrics count a request.
+    /// Classifies a request for the metrics.
     fn kind(request: &Request<Self>) -> Kind;
 
-    /// Whether an output says that the command was refused. For the metrics.
+    /// Whether an output reports that the state machine rejected the command, for the metrics.
     fn is_refusal(output: &Encoded) -> bool;
 
-    /// About how much memory the content of a reply takes, in bytes.
+    /// The approximate memory use of a reply's content, in bytes.
     fn content_bytes(reply: &Self::Reply) -> usize;
 }
 
 /// The kind of a request, for the metrics.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
-    /// It reads the state.
+    /// A request that reads the state.
     Read,
-    /// It is a command.
+    /// A request with a command for the log.
     Write,
-    /// The kind at this position in [`Protocol::KINDS`].
+    /// A protocol-specific kind, by its position in [`Protocol::SERVICE_REQUEST_KINDS`].
     Service(usize),
-    /// It is about the node or the cluster.
+    /// A request about the node or the cluster: status, administration or backup.
     Admin,
 }
 
@@ -82,35 +83,36 @@ impl Kind {
 
 /// The operation of a command. The log holds its encoding, and the state machine applies that.
 pub trait LogOperation: Part {
-    /// The name in logs and traces.
+    /// The name of the operation in logs and traces.
     fn name(&self) -> &'static str;
 
-    /// The lowest cluster version that supports it.
+    /// The lowest cluster version that supports the operation.
     fn cluster_version(&self) -> u16;
 
-    /// The size of the data that it writes, in bytes.
+    /// The size of the data that the operation writes, in bytes.
     fn bytes(&self) -> usize;
 
-    /// Appends its encoding to `out`.
+    /// Appends the encoded operation to `out`.
     fn encode(&self, out: Vec<u8>) -> Vec<Bytes>;
 
     /// Decodes the operation of a command that needs this cluster version.
     ///
     /// # Errors
-    /// What is wrong with the bytes.
+    /// Fails if the bytes are not a valid encoding.
     fn decode(cluster_version: u16, bytes: Bytes) -> Result<Self, DecodeError>;
 }
 
 /// The errors that only one protocol has.
 pub trait AppError: Part + std::error::Error + Serialize + DeserializeOwned {
-    /// Whether access control refuses the request.
+    /// Whether access control rejected the request.
     fn is_denial(&self) -> bool;
 
-    /// Whether the client may do nothing, because its user is not known.
+    /// Whether the client has no access at all, because it is unauthenticated or its user is
+    /// unknown.
     fn is_about_stranger(&self) -> bool;
 }
 
-/// Stands for the requests, replies or errors of a protocol that has none.
+/// An uninhabited type, for a protocol that has no requests, replies or errors of its own.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error, Serialize, Deserialize)]
 pub enum Never {}
 
@@ -152,7 +154,7 @@ impl Protocol for Opaque {
         Kind::of(request)
     }
 
-    /// Only the program can read its outputs.
+    /// Always false, because only the application can decode its outputs.
     fn is_refusal(_: &Encoded) -> bool {
         false
     }
@@ -162,14 +164,14 @@ impl Protocol for Opaque {
     }
 }
 
-/// A command that a program has defined for its own state machine.
+/// A command that an application has defined for its own state machine.
 ///
-/// In the log, these bytes follow the numbers of the session without any encoding.
+/// In the log, the command's bytes follow the session's sequence numbers without any encoding.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Custom {
-    /// The lowest version of the program that knows the command.
+    /// The lowest version of the application that supports the command.
     pub version: u16,
-    /// The command.
+    /// The command, as the application has encoded it.
     pub command: Bytes,
 }
 
@@ -195,6 +197,7 @@ impl LogOperation for Custom {
     }
 }
 
+/// Returns the chunks of `out` followed by `bytes`, which is not copied if it is long.
 fn followed_by(out: Vec<u8>, bytes: &Bytes) -> Vec<Bytes> {
     let mut chunks = Chunks::begin(out);
     chunks.add(bytes);

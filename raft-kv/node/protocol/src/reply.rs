@@ -1,4 +1,4 @@
-//! Replies to clients.
+//! The responses that a node sends to clients: a header, and a reply or an error.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -10,7 +10,7 @@ use crate::{AdminReply, MemberAddresses, NodeStatus, Protocol, RequestError, Ses
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(bound = "")]
 pub struct Response<P: Protocol> {
-    /// The state of the node when it answered.
+    /// The state of the node when it responded.
     pub header: Header,
     /// The reply or an error.
     pub body: Result<Reply<P>, RequestError<P::Error>>,
@@ -52,7 +52,8 @@ pub enum Reply<P: Protocol> {
     Addresses(MemberAddresses),
     /// A reply to [`Request::App`](crate::Request::App).
     App(P::Reply),
-    // It has an encoding of its own. It comes last, so that the others keep their numbers.
+    // `Command` has an encoding of its own. It comes last, so that the other variants keep their
+    // numbers.
     /// The state machine's reply to a [`Request::Write`](crate::Request::Write).
     #[serde(skip)]
     Command(P::Output),
@@ -65,7 +66,7 @@ pub struct BackupChunk {
     pub id: u64,
     /// The offset of the chunk in the backup file, in bytes.
     pub offset: u64,
-    /// The content.
+    /// The content of the chunk.
     #[serde(with = "packed::shared")]
     pub bytes: Bytes,
     /// Whether this is the last chunk.
@@ -73,7 +74,8 @@ pub struct BackupChunk {
 }
 
 impl BackupChunk {
-    /// Says that the node still works on the chunk at this offset. The client asks again.
+    /// Creates an empty chunk, which tells the client that the chunk at this offset is not ready
+    /// yet. The client asks again.
     #[must_use]
     pub fn pending(id: u64, offset: u64) -> Self {
         Self {
@@ -84,7 +86,7 @@ impl BackupChunk {
         }
     }
 
-    /// Whether it is [`pending`](Self::pending). All other chunks have content.
+    /// Whether the chunk is [`pending`](Self::pending). All other chunks have content.
     #[must_use]
     pub fn is_pending(&self) -> bool {
         self.bytes.is_empty() && !self.end

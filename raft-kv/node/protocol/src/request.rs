@@ -1,25 +1,26 @@
-//! Requests of clients.
+//! The requests that clients send to a node, and the consistency levels of reads.
 
 use serde::{Deserialize, Serialize};
 
 use crate::{Admin, Command, Protocol};
 
-/// How many chunks of a backup a client may wait for at the same time.
+/// The maximum number of backup chunks that a client may have requested at the same time.
 pub const BACKUP_WINDOW: usize = 16;
 
-/// How recent the answer to a read must be, and which node gives it.
+/// The consistency level of a read: how recent the reply must be, and which node serves it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Freshness {
-    /// It includes every write that was acknowledged before the request arrived. A follower
+    /// The reply includes every write that was acknowledged before the request arrived. A follower
     /// redirects the client to the leader.
     Linearizable,
-    /// It may come from an older state of this node, if that is [readable](crate::Readability).
+    /// The reply may come from an older state of this node, if the node [serves stale
+    /// reads](crate::ReadAvailability).
     Stale,
-    /// As `LinearizableHere`, but a follower that lags refuses soon. After any error of a follower,
-    /// the client should ask the leader.
+    /// Like `LinearizableHere`, but a lagging follower rejects the read quickly. After any error
+    /// from a follower, the client should ask the leader.
     LinearizableUnlessLagging,
-    /// As `Linearizable`, but a follower does not redirect to the leader. It asks the leader for
-    /// the commit index, applies the log up to there, and answers (thesis §6.4).
+    /// Like `Linearizable`, but a follower does not redirect to the leader. It asks the leader for
+    /// the commit index, applies the log up to there, and serves the read (thesis §6.4).
     LinearizableHere,
 }
 
@@ -27,15 +28,15 @@ pub enum Freshness {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(bound = "")]
 pub enum Request<P: Protocol> {
-    /// Answer as if this were a read, but without data. It shows that the node serves.
+    /// Perform a read that returns no data, to confirm that the node serves reads.
     Confirm {
-        /// Whether this node answers by itself. Otherwise the leader does, after a majority has
-        /// confirmed its leadership.
+        /// Whether this node replies without a quorum. Otherwise the leader replies, after a
+        /// majority has confirmed its leadership.
         stale: bool,
-        /// Wait until this node has applied this index; 0 to answer at once.
+        /// Wait until this node has applied this index; 0 to reply at once.
         min_applied: u64,
     },
-    /// Describe this node and, if it leads, the others.
+    /// Report the status of this node and, if it is the leader, of the other members.
     Status,
     /// Change the membership, or transfer leadership.
     Admin(Admin),
@@ -47,11 +48,13 @@ pub enum Request<P: Protocol> {
         id: u64,
         /// The offset of the chunk in the backup file, in bytes.
         offset: u64,
-        /// For a new backup: whether this node makes it even if it does not lead. Without a
-        /// majority, it then saves its own state, which may be old, unless access is closed.
+        /// For a new backup: whether this node creates it even if it is not the leader. Without a
+        /// majority, the node then saves its own state, which may be stale, unless authentication
+        /// is enabled.
         here: bool,
     },
-    // These two have encodings of their own. They come last, so that the others keep their numbers.
+    // `Write` and `App` have encodings of their own. They come last, so that the other variants
+    // keep their numbers.
     /// Replicate a command and apply it.
     #[serde(skip)]
     Write(Command<P::Operation>),

@@ -1,4 +1,4 @@
-//! The kinds of state that a node can have.
+//! The kinds of state machine that a node can replicate: in memory, the store, or a database.
 
 use std::fmt;
 

@@ -1,7 +1,8 @@
 //! The status of nodes and members.
 //!
-//! The names of the fields are part of the protocol, so never rename one or change its type. A new
-//! field needs no new protocol version. In the status of an older node, it has its default.
+//! The encoded names of the fields are part of the protocol, so never change such a name or the
+//! type of a field. A renamed field keeps its encoded name with `serde(rename)`. A new field needs
+//! no new protocol version. In the status of an older node, it has its default.
 
 use std::collections::BTreeSet;
 use std::time::SystemTime;
@@ -11,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use super::{Alarm, AlarmKind, LeaderHint, Problem, ProblemKind};
 use crate::wire::packed;
 
-/// Whether a node shows its own state to clients: in stale reads, and on streams.
+/// Whether a node serves its local state to clients, in stale reads and on streams.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Readability {
     /// The node does not serve stale reads or streams yet, because its state may be much older than
@@ -60,20 +61,20 @@ impl NodeRole {
     }
 }
 
-/// Whether the grants of users are enforced.
+/// Whether authentication is enabled, so that the permissions of users are enforced.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum AccessMode {
-    /// Everyone with a certificate or a token may do everything.
+    /// Authentication is disabled: every client with a valid certificate or token has full access.
     Open,
-    /// Users may do only what their grants allow.
+    /// Authentication is enabled: users may do only what their permissions allow.
     Closed,
     /// A mode that only a newer release knows. No node sends this, so new modes come before it.
     #[serde(other)]
     Unknown,
 }
 
-/// What a node of the key-value store counts.
+/// The statistics that only a node of the key-value store reports.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[non_exhaustive]
 #[serde(default)]
@@ -84,7 +85,8 @@ pub struct StoreCounts {
     pub leases: u64,
     /// The number of open watches on this node.
     pub watches: u64,
-    /// How many bytes of changes can follow before this node may discard the current revision.
+    /// How many bytes of further changes the history can take before this node may discard the
+    /// current revision.
     pub undo_bytes_max: u64,
 }
 
@@ -95,11 +97,11 @@ pub struct StoreCounts {
 pub struct NodeStatus {
     /// The id of the node.
     pub id: u64,
-    /// The incarnation of its data directory.
+    /// The incarnation of the node's data directory.
     pub incarnation: u64,
-    /// How many times it was started.
+    /// How many times the node has started on its data directory.
     pub boot: u64,
-    /// Its role.
+    /// The node's Raft role.
     pub role: NodeRole,
     /// The leader, if the node knows it.
     pub leader: Option<LeaderHint>,
@@ -109,34 +111,35 @@ pub struct NodeStatus {
     pub commit: u64,
     /// The applied index.
     pub applied: u64,
-    /// The first index in its log.
+    /// The first index in the node's log.
     pub first: u64,
-    /// The last index in its log.
+    /// The last index in the node's log.
     pub last: u64,
-    /// None if users were never defined.
+    /// Whether authentication is enabled. `None` if users were never defined.
     pub access: Option<AccessMode>,
-    /// The size of its log on disk, in bytes. 0 if the client may not know it.
+    /// The size of the node's log on disk, in bytes. 0 if the client may not see it.
     pub disk_bytes: u64,
     /// The approximate size of the data, in bytes; at least `state_max` while there is no space for
     /// more. 0 if the client may not know it.
     pub state_bytes: u64,
-    /// The limit on `state_bytes` while this node leads; 0 for none.
+    /// The storage quota: the limit on `state_bytes` while this node is the leader; 0 for none.
     pub state_max: u64,
-    /// The highest percentage of its share of the data that any user has used.
+    /// The highest percentage of a per-user storage quota that any user has used.
     pub share_percent: u64,
-    /// The hashes of its state after some recent entries, with their indexes, in ascending order.
-    /// Replicas that applied the same entries have the same hash.
+    /// The hashes of the node's state after some recent entries, with their indexes, in ascending
+    /// order. Replicas that applied the same entries have the same hash.
     #[serde(deserialize_with = "packed::list")]
     pub hashes: Vec<(u64, u64)>,
-    /// If this differs between two members, equal states may have different hashes.
+    /// Identifies how the node hashes its state. Members with different formats may have different
+    /// hashes for equal states.
     pub hash_format: u64,
-    /// The number of syncs of the log since the start.
+    /// The number of log fsyncs since the node started.
     pub syncs: u64,
-    /// The name of its release.
+    /// The name of the node's release.
     pub version: String,
     /// The cluster version in force.
     pub cluster_version: u16,
-    /// The newest cluster version that it supports.
+    /// The newest cluster version that the node supports.
     pub cluster_version_max: u16,
     /// The version of the toolkit's own formats in force. None if the node runs release 0.1.0,
     /// which has version 1.
@@ -148,38 +151,41 @@ pub struct NodeStatus {
     /// replaced yet.
     #[serde(deserialize_with = "packed::list")]
     pub replacements: Vec<Problem>,
-    /// The problems of the node. Without a cluster, the first is what it waits for.
+    /// The problems of the node. Before the node joins a cluster, the first one says what it is
+    /// waiting for.
     #[serde(deserialize_with = "packed::list")]
     pub problems: Vec<Problem>,
     /// The shortest election timeout, in milliseconds.
     pub election_timeout_ms: u64,
-    /// The load by its clients.
+    /// The load that clients put on the node.
     pub activity: Activity,
-    /// Days until its certificate expires, rounded up; 0 if it has expired. None without TLS.
+    /// Days until the node's certificate expires, rounded up; 0 if it has expired. `None` without
+    /// TLS.
     pub certificate_days: Option<u64>,
-    /// Whether it accepts connections without TLS.
+    /// Whether the node accepts plaintext connections, without TLS.
     pub takes_plain: bool,
-    /// The members in its newest membership.
+    /// The members in the node's latest membership.
     #[serde(deserialize_with = "packed::list")]
     pub members: Vec<MemberStatus>,
     /// The alarms that admins have raised.
     #[serde(deserialize_with = "crate::alarm::known_alarms")]
     pub alarms: Vec<Alarm>,
-    /// None if the node replicates another state machine than the store.
+    /// The statistics of the key-value store. `None` if the node replicates another state machine.
     pub store: Option<StoreCounts>,
 }
 
-/// How full a node is, for programs that compare the size of etcd's database with its quota.
+/// A node's use of its storage quota, for tools that compare the size of etcd's database with its
+/// quota.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub struct QuotaUse {
-    /// The size of the data. It is at least the limit while the alarm NOSPACE is in force.
+    /// The size of the data. It is at least the limit while the alarm NOSPACE is active.
     pub used_bytes: u64,
-    /// 0 for none.
+    /// The storage quota; 0 for none.
     pub limit_bytes: u64,
 }
 
-/// The load of a node by its clients. Rates are averages over the last five seconds.
+/// The load that clients put on a node. Rates are averages over the last five seconds.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[non_exhaustive]
 #[serde(default)]
@@ -195,7 +201,7 @@ pub struct Activity {
 }
 
 impl NodeStatus {
-    /// All problems on one line, for people. Empty if there are none.
+    /// Formats all problems on one line. Empty if there are none.
     #[must_use]
     pub fn problems_text(&self) -> String {
         match &self.problems[..] {
@@ -207,7 +213,7 @@ impl NodeStatus {
         }
     }
 
-    /// The first problem of this kind.
+    /// The node's first problem of the given kind.
     #[must_use]
     pub fn problem(&self, kind: &ProblemKind) -> Option<&Problem> {
         self.problems.iter().find(|problem| problem.kind == *kind)
@@ -231,15 +237,16 @@ impl NodeStatus {
         self.role == NodeRole::Forming
     }
 
-    /// Whether this node leads and has heard from the member within an election timeout. Only such
-    /// members count towards a majority.
+    /// Whether this node is the leader and has heard from the member within an election timeout.
+    /// Only such members count towards a majority.
     #[must_use]
     pub fn hears(&self, member: &MemberStatus) -> bool {
         let lately = |silent_ms| silent_ms <= self.election_timeout_ms;
         member.silent_ms.is_some_and(lately)
     }
 
-    /// The voters that [answer](Self::hears) this leader, including itself.
+    /// The voters that are [responsive](Self::is_responsive) to this leader, including the leader
+    /// itself.
     pub fn voters_heard(&self) -> impl Iterator<Item = &MemberStatus> {
         let voters = self.members.iter().filter(|member| member.voter);
         voters.filter(|voter| self.hears(voter))
@@ -259,8 +266,8 @@ impl NodeStatus {
         self.is_leader().then_some(spare)
     }
 
-    /// The alarms of admins, and the [node's own](Self::space_alarm). Every report of an alarm, or
-    /// of a full node, follows this.
+    /// All active alarms: those that admins have raised, and the [node's own](Self::space_alarm).
+    /// Every report of an alarm, or of a full node, is based on this set.
     #[must_use]
     pub fn alarms_in_force(&self) -> BTreeSet<Alarm> {
         self.alarms
@@ -279,7 +286,7 @@ impl NodeStatus {
         })
     }
 
-    /// Whether the alarm NOSPACE is in force: the node refuses new data, or would if it led.
+    /// Whether the alarm NOSPACE is active: the node rejects new data, or would as the leader.
     #[must_use]
     pub fn has_no_space(&self) -> bool {
         let alarms = self.alarms_in_force();
@@ -296,7 +303,7 @@ impl NodeStatus {
             };
         }
 
-        // Without a limit, the present size is all that there is space for.
+        // Without a quota, the current size counts as the limit, because no more data fits.
         let limit_bytes = match self.state_max {
             0 => self.state_bytes.max(1),
             max => max,
@@ -319,14 +326,14 @@ impl NodeStatus {
         self.problem(&ProblemKind::DiskFull).is_some()
     }
 
-    /// The problems that make the node unhealthy because of its disk, even if it still serves requests.
+    /// The disk problems that make the node unhealthy, even if it still serves requests.
     pub fn disk_faults(&self) -> impl Iterator<Item = &Problem> {
         let problems = self.problems.iter();
         problems.filter(|problem| problem.kind.disk_fault().is_some())
     }
 
-    /// Hides how much data there is, except for what [`state_warning`](Self::state_warning) says
-    /// about all of it.
+    /// Hides the size of the data, except for the percentage that
+    /// [`state_warning`](Self::state_warning) reports about the total.
     #[doc(hidden)]
     pub fn hide_sizes(&mut self) {
         self.disk_bytes = 0;
@@ -341,8 +348,8 @@ impl NodeStatus {
         };
     }
 
-    /// A warning if the data takes at least 80 % of `state_max`, or that of a user as much of its
-    /// share.
+    /// Returns a warning if the data takes at least 80 % of `state_max`, or a user's data at least
+    /// 80 % of that user's share.
     #[must_use]
     pub fn state_warning(&self) -> Option<Problem> {
         use ProblemKind::{ShareNearLimit, StateFull, StateNearLimit};
@@ -373,7 +380,7 @@ pub fn days_until(expiry: u64) -> u64 {
     expiry.saturating_sub(now.as_secs()).div_ceil(86_400)
 }
 
-/// Says when something expires, such as `expires in 5 days`.
+/// Formats the days until an expiry, such as `expires in 5 days`.
 #[must_use]
 pub fn expires_in(days: u64) -> String {
     match days {
@@ -407,29 +414,31 @@ pub struct MemberAddresses {
 pub struct MemberStatus {
     /// The id of the node.
     pub id: u64,
-    /// The incarnation of its data directory; 0 while it is unstarted.
+    /// The incarnation of the member's data directory; 0 while the member is unstarted.
     pub incarnation: u64,
-    /// The address at which the other nodes reach it.
+    /// The address at which the other nodes reach the member.
     pub address: String,
-    /// Whether it is a voter.
+    /// Whether the member is a voter.
     pub voter: bool,
-    /// Whether it is a learner that becomes a voter when it has caught up.
+    /// Whether the member is a learner that becomes a voter when it has caught up.
     pub promotable: bool,
-    /// Whether it is a learner that may replace a dead voter.
+    /// Whether the member is a learner that may replace a dead voter.
     pub standby: bool,
     /// On the leader: the last index that is known to be replicated to the member. 0 elsewhere.
     pub match_index: u64,
-    /// On the leader: milliseconds since the last answer of the member. None elsewhere, and before
-    /// the first answer.
+    /// On the leader: milliseconds since the member's last response. `None` on other nodes, and
+    /// before the first response.
     pub silent_ms: Option<u64>,
     /// On the leader: whether another member has reported a full disk. False elsewhere.
     pub has_full_disk: bool,
-    /// Voters with a higher priority are preferred as the leader. 0 in the status of release 0.1.0.
+    /// The member's leadership priority: voters with a higher one are preferred as the leader. 0 in
+    /// the status of release 0.1.0.
     pub priority: u8,
 }
 
 impl MemberStatus {
-    /// Whether it was added before its node ran, and the leader has not reached the node yet.
+    /// Whether the member was added before its node ran, and the leader has not reached the node
+    /// yet.
     #[must_use]
     pub fn is_unstarted(&self) -> bool {
         !self.voter && self.incarnation == 0

@@ -1,4 +1,4 @@
-//! Bytes and numbers as text, for people, logs and arguments.
+//! Formats and escapes bytes, sizes and addresses for messages, logs and shell commands.
 
 use std::borrow::Cow;
 use std::fmt::{self, Write};
@@ -48,7 +48,7 @@ pub fn escape_json(text: String) -> String {
     text.chars().map(escape).collect()
 }
 
-/// Formats a number and what it counts, such as `1 key` or `2 entries`.
+/// Formats a count with a singular or plural noun, such as `1 key` or `2 entries`.
 pub fn counted(number: impl TryInto<u64> + fmt::Display, what: &str) -> String {
     let text = format!("{number} {what}");
     if matches!(number.try_into(), Ok(1)) {
@@ -99,7 +99,7 @@ fn push_escaped(text: &mut String, bytes: &[u8]) {
     }
 }
 
-/// The byte of a `\xNN` at the start of a text.
+/// Decodes the `\xNN` escape at the start of `text`, if there is one.
 fn escaped_byte(text: &[u8]) -> Option<u8> {
     let [b'\\', b'x', digits @ ..] = text else {
         return None;
@@ -136,14 +136,14 @@ macro_rules! debug_like_display {
     )+};
 }
 
-/// An address as a word of a shell command. It may come from a node that is not to be trusted.
+/// Quotes an address as one word of a shell command, because it may come from an untrusted node.
 #[must_use]
 pub fn shell_word(address: &str) -> String {
     let is_plain = |c: char| c.is_ascii_alphanumeric() || ".:-_=,".contains(c);
     if address.chars().all(is_plain) {
         address.to_owned()
     } else {
-        // In the shell, a quote within the word ends it, is quoted itself, and begins it again.
+        // To embed a quote, close the quoted string, add an escaped quote, and reopen the string.
         format!("'{}'", address.replace('\'', r"'\''"))
     }
 }

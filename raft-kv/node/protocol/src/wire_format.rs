@@ -1,5 +1,5 @@
-//! Specifies what any client and any node exchange, and the rules for everything that nodes send or
-//! store, in enough detail for another implementation. That is: the bodies of frames
+//! Specifies the messages between clients and nodes, and the rules for everything that nodes send
+//! or store, in enough detail for another implementation. That is: the bodies of frames
 //! (`raft-net-tcp/src/frame_format.rs`), the payloads of log records
 //! (`raft-log/src/log_format.rs`), and the two small blobs that a node keeps in the log's metadata
 //! and identity.
@@ -54,13 +54,13 @@
 //! - **The cluster version limits what may be written to the log.** It is a number in the
 //!   replicated state. A command is written in the oldest version that supports it. It names the
 //!   lowest cluster version that it needs, at an offset that never changes. A leader proposes only
-//!   what the current cluster version allows. If a node cannot read a command, or a command raises
-//!   the cluster version beyond what its release supports, the node stops *before* applying it. It
-//!   never skips an entry.
-//! - **Only the leader raises the cluster version.** Request validation rejects that command from a
-//!   client. The leader raises it when three conditions hold. Every member has reported, in a
-//!   handshake since its last start (node information), that it supports a
-//!   newer version. Every member has answered recently. The membership is committed and not joint.
+//!   what the current cluster version allows. If a node cannot read a command, or a command
+//!   upgrades the cluster version beyond what its release supports, the node stops *before*
+//!   applying it. It never skips an entry.
+//! - **Only the leader upgrades the cluster version.** Request validation rejects that command from
+//!   a client. The leader upgrades it when three conditions hold. Every member has reported, in a
+//!   handshake since its last start (node information), that it supports a newer version. Every
+//!   member has responded recently. The membership is committed and not joint.
 //!   A node that does not support the current cluster version is not added. The comment at the top
 //!   of `raft-kv/node/replica/src/parts/upgrade.rs` explains why these rules are sufficient.
 //! - **The toolkit version follows the same rules.** The cluster version belongs to the state
@@ -124,7 +124,7 @@
 //! sequence is not 0. An operation with session 0 comes from the leader: with sequence 0 from the
 //! node itself, and with 2 from the application that runs it.
 //!
-//! The three bytes *n*, 1, 0 are the command that raises the toolkit version to *n*, which is at
+//! The three bytes *n*, 1, 0 are the command that upgrades the toolkit version to *n*, which is at
 //! least 2. A node rejects it from a client.
 //!
 //! # Request
@@ -146,7 +146,7 @@
 //! |---|---|---|
 //! | 0 | confirm that the node serves reads | stale `bool`: without asking a quorum; least applied index `u64` |
 //! | 1 | status | |
-//! | 2 | an operator's request | 0 add a member: id `u64` or 0 for any, address, votes `bool`, standby `bool`, force `bool`; 1 promote: id; 2 update: id, address, force `bool`; 3 remove: id, force `bool`; 4 transfer leadership: id, 0 for any; 5 let all nodes hash their states; 6 set standby: id, standby `bool`; 7 pause replacements: milliseconds `u64`, 0 to end a pause; 8 report on the check of this node's files: start one `bool`; 9 set priority: id, priority `u8` |
+//! | 2 | an operator's request | 0 add a member: id `u64` or 0 for any, address, votes `bool`, standby `bool`, force `bool`; 1 promote: id; 2 update: id, address, force `bool`; 3 remove: id, force `bool`; 4 transfer leadership: id, 0 for any; 5 let all nodes hash their states; 6 set standby: id, standby `bool`; 7 pause replacements: milliseconds `u64`, 0 to end a pause; 8 report on the scrub of this node's files: start one `bool`; 9 set priority: id, priority `u8` |
 //! | 3 | a chunk of a backup | the backup's id `u64`, 0 for a new one; where in the file the chunk begins `u64`; whether a node that does not lead makes a new one `bool` |
 //!
 //! # Response
@@ -173,14 +173,14 @@
 //! | 0 | to a command, from the session | 0 registered: session `u64`; 1 ended; 2 expired; 3 forgotten; 4 too many outstanding; 5 the state is hashed |
 //! | 1 | confirmed | |
 //! | 2 | status, only in protocol 2 | `StatusLayout` in `wire/protocol_2.rs`, in the order of its fields |
-//! | 3 | to an operator's request | 0 members, only in protocol 2: changed `bool`, list of `MemberLayout`; 1 leadership transfer: to `u64`; 2 hashing: after this log index `u64`; 3 the check of the files: `Option` of `FileCheck` in `file_check.rs`, in the order of its fields |
+//! | 3 | to an operator's request | 0 members, only in protocol 2: changed `bool`, list of `MemberLayout`; 1 leadership transfer: to `u64`; 2 hashing: after this log index `u64`; 3 the scrub report: `Option` of `ScrubReport` in `scrub.rs`, in the order of its fields |
 //! | 4 | a chunk of a backup | the backup's id `u64`, where it begins `u64`, its bytes, whether the file ends with it `bool`. Without bytes, it is not ready yet, and the client asks again |
 //! | 5 | addresses of the members | the log index of the membership `u64`, list of addresses |
 //! | 6 | a reply that the protocol adds | that reply |
 //!
-//! Addresses answer no request, and have request id 0. Clients number their requests from 1. A node
-//! sends them when a client connects, and again when the committed membership changes. A list with
-//! a higher index replaces one with a lower index.
+//! Addresses are unsolicited, and have request id 0. Clients number their requests from 1. A node
+//! sends the addresses when a client connects, and again when the committed membership changes. A
+//! list with a higher index replaces one with a lower index.
 //!
 //! | variant | error | fields |
 //! |---|---|---|
@@ -194,7 +194,7 @@
 //! | 7 | invalid | text |
 //! | 8 | not possible at the moment | a problem |
 //! | 9 | too large | what: text, bytes `u64`, largest `u64` |
-//! | 10 | the client has not proven who it is; the node closes the connection | |
+//! | 10 | the client is unauthenticated; the node closes the connection | |
 //! | 11 | a node without an access document does not serve this user | the name |
 //! | 12 | an error that the protocol adds | that error |
 //! | 13 | an operator's request conflicts with a node or the membership | a problem |

@@ -1,4 +1,5 @@
-//! Locks the given directories, and finds out what each has and to which cluster it belongs.
+//! Locks the given data directories, scans the log and snapshots of each, and checks that they
+//! belong to one cluster.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -16,20 +17,21 @@ use raft_node_replica::wire::{Metadata, decode_identity, decode_metadata};
 
 use super::{Candidate, RecoverError, Unused};
 
-/// The directories of one cluster.
+/// The locked and scanned data directories of one cluster.
 pub struct Directories<F: Files> {
     pub(super) used: Vec<Directory<F>>,
     unused: Vec<Unused>,
-    /// None if no file names it.
+    /// The id of the cluster. `None` if no file names the cluster.
     pub cluster: Option<ClusterId>,
 }
 
-/// A directory that is locked.
+/// One node's locked data directory, with the parts of its log and snapshots that are readable.
 pub(super) struct Directory<F: Files> {
     pub(super) path: PathBuf,
     pub(super) member: Option<MemberId>,
     pub(super) remains: Remains<ReadOnly<F>>,
-    /// What is readable after correcting flipped bits, and those bits. None if there are none.
+    /// The log as it is readable after correcting flipped bits, and those bits. `None` if no
+    /// flipped bit was found.
     pub(super) corrected: Option<(Remains<ReadOnly<F>>, Vec<FlippedBit>)>,
     pub(super) snapshots: Vec<SnapshotCopy<ReadOnly<F>>>,
     pub(super) log: LogFacts,
@@ -38,24 +40,24 @@ pub(super) struct Directory<F: Files> {
     _lock: Inspection<F>,
 }
 
-/// What the metadata of a log says.
+/// The cluster and the end of one directory's log, according to the log's metadata.
 #[derive(Default)]
 pub(super) struct LogFacts {
     cluster: Option<ClusterId>,
     /// The last entry that the log has had. None if that is unknown.
     pub(super) last: Option<LogId>,
-    /// Whether unreadable bytes follow, which a start would remove.
+    /// Whether the log ends with unreadable bytes, which a starting node would trim.
     has_incomplete_write: bool,
 }
 
 impl<F: Files> Directories<F> {
-    /// Locks and reads directories with this kind of state.
+    /// Locks and scans the data directories `dirs`, which must hold a state machine of this `kind`.
     ///
     /// # Errors
-    /// A node is running, or has another kind of state. The directories belong to several clusters,
-    /// or none can be used.
+    /// If a node is still running, or has another kind of state; if the directories belong to
+    /// several clusters; or if no directory can be used.
     pub fn read(files: &F, dirs: &[PathBuf], kind: StateKind) -> Result<Self, RecoverError> {
-        // All are locked before the first one is read, which may take long.
+        // Lock all directories before reading the first one, which may take long.
         let lock = |dir: &PathBuf| Inspection::open_with(files.clone(), dir);
         let locks: Vec<_> = dirs.iter().map(lock).collect();
 
@@ -65,8 +67,8 @@ impl<F: Files> Directories<F> {
             let lock = lock.map_err(RecoverError::from);
             match lock.and_then(|lock| Directory::read(files, dir, lock, kind)) {
                 Ok(directory) => used.push(directory),
-                // It may have the newest writes. The operator only needs to stop its node, or to
-                // use the release that has written it.
+                // Fail instead of skipping the directory, which may have the newest writes. The
+                // operator only needs to stop its node, or to use the release that has written it.
                 Err(RecoverError::Inspect(InspectError::Open(
                     error @ (OpenError::Locked { .. } | OpenError::UnknownVersion { .. }),
                 ))) => return Err(InspectError::Open(error).into()),
@@ -86,11 +88,13 @@ impl<F: Files> Directories<F> {
             return Err(first.map_or(RecoverError::NoDirectory, |(_, error)| error));
         }
 
-        let unused = failed.into_iter().map(|(path, error)| {
-            let why = error.without_directory();
-            Unused { path, why }
-        });
-        let mut unused: Vec<Unused> = unused.collect();
+        let mut unused: Vec<Unused> = failed
+            .into_iter()
+            .map(|(path, error)| Unused {
+                path,
+                why: error.without_directory(),
+            })
+            .collect();
         for directory in &mut used {
             unused.extend(directory.remove_foreign_snapshots(cluster));
         }
@@ -101,35 +105,38 @@ impl<F: Files> Directories<F> {
         })
     }
 
-    /// The newest membership that is known without applying the log, with its index.
+    /// Returns the newest membership that is known without applying the log, with its index.
     pub(super) fn membership(&self) -> Option<&(Index, Membership)> {
-        let known = self.used.iter().flat_map(|it| &it.memberships);
+        let known = self
+            .used
+            .iter()
+            .flat_map(|directory| &directory.memberships);
         known.max_by_key(|(index, _)| *index)
     }
 
-    /// All known members of the cluster, also former ones.
+    /// Returns all known members of the cluster, including former members.
     pub fn members(&self) -> impl Iterator<Item = MemberId> {
-        let owners = self.used.iter().filter_map(|it| it.member);
+        let owners = self.used.iter().filter_map(|directory| directory.member);
         owners.chain(self.used.iter().flat_map(Directory::known_members))
     }
 
-    /// The last entries of all snapshots, in ascending order.
+    /// Returns the id of the last entry of each snapshot, in ascending order.
     pub fn snapshots(&self) -> Vec<LogId> {
-        let copies = self.used.iter().flat_map(|it| &it.snapshots);
+        let copies = self.used.iter().flat_map(|directory| &directory.snapshots);
         let lasts: BTreeSet<LogId> = copies.map(last_of).collect();
         lasts.into_iter().collect()
     }
 
-    /// The files of the snapshot at `last`.
+    /// Returns the paths of all copies of the snapshot that ends at `last`.
     pub fn snapshot_files(&self, last: LogId) -> impl Iterator<Item = PathBuf> {
         self.snapshot_copies(last)
             .into_iter()
             .map(|copy| copy.path.clone())
     }
 
-    /// The copies of the snapshot at `last`, for [`SnapshotCopy::combine`].
+    /// Returns all copies of the snapshot that ends at `last`, for [`SnapshotCopy::combine`].
     pub fn snapshot_copies(&self, last: LogId) -> Vec<&SnapshotCopy<ReadOnly<F>>> {
-        let all = self.used.iter().flat_map(|it| &it.snapshots);
+        let all = self.used.iter().flat_map(|directory| &directory.snapshots);
         all.filter(|copy| last_of(copy) == last).collect()
     }
 
@@ -149,7 +156,9 @@ impl<F: Files> Directories<F> {
 }
 
 fn common_cluster<F: Files>(all: &[Directory<F>]) -> Result<Option<ClusterId>, RecoverError> {
-    let mut known = all.iter().filter_map(|it| Some((it, it.log.cluster?)));
+    let mut known = all
+        .iter()
+        .filter_map(|directory| Some((directory, directory.log.cluster?)));
     let Some((first, first_cluster)) = known.next() else {
         return Ok(None);
     };
@@ -165,21 +174,36 @@ fn common_cluster<F: Files>(all: &[Directory<F>]) -> Result<Option<ClusterId>, R
     }
 }
 
-/// Removes the directories that name no cluster, and whose members the first directory or one that
-/// names the cluster does not know. Another cluster has other entries with the same ids.
+/// Removes the directories that may belong to another cluster, whose entries would have the same
+/// ids as ours. Returns their paths. A directory without a cluster id stays only if a trusted
+/// directory knows its member. The directories with a cluster id are trusted, or else the first
+/// one.
 fn remove_strangers<F: Files>(all: &mut Vec<Directory<F>>) -> Vec<PathBuf> {
-    let mut trusted: Vec<_> = all.iter().filter(|it| it.log.cluster.is_some()).collect();
+    let mut trusted: Vec<_> = all
+        .iter()
+        .filter(|directory| directory.log.cluster.is_some())
+        .collect();
     if trusted.is_empty() {
         trusted.extend(all.first());
     }
-    let paths: Vec<PathBuf> = trusted.iter().map(|it| it.path.clone()).collect();
-    let members: Vec<MemberId> = trusted.iter().flat_map(|it| it.known_members()).collect();
+    let paths: Vec<PathBuf> = trusted
+        .iter()
+        .map(|directory| directory.path.clone())
+        .collect();
+    let members: Vec<MemberId> = trusted
+        .iter()
+        .flat_map(|directory| directory.known_members())
+        .collect();
 
     let is_stranger = |directory: &mut Directory<F>| {
-        let is_member = directory.member.is_some_and(|it| members.contains(&it));
+        let is_member = directory
+            .member
+            .is_some_and(|member| members.contains(&member));
         !is_member && !paths.contains(&directory.path)
     };
-    all.extract_if(.., is_stranger).map(|it| it.path).collect()
+    all.extract_if(.., is_stranger)
+        .map(|directory| directory.path)
+        .collect()
 }
 
 impl<F: Files> Directory<F> {
@@ -211,16 +235,18 @@ impl<F: Files> Directory<F> {
         let mut log = log?;
         let first = first_membership(best);
         let heads: Vec<SnapshotHead> = snapshots.iter().filter_map(head_of).collect();
-        let named = stored_metadata(best).map(|(_, metadata)| metadata.cluster);
-        let named = named.chain(first.iter().map(wire::cluster_id));
-        let named = named.chain(heads.iter().map(|head| head.cluster)).next();
+        let named = stored_metadata(best)
+            .map(|(_, metadata)| metadata.cluster)
+            .chain(first.iter().map(wire::cluster_id))
+            .chain(heads.iter().map(|head| head.cluster))
+            .next();
         log.cluster = log.cluster.or(named);
 
         let own_heads = heads
             .into_iter()
-            .filter(|it| Some(it.cluster) == log.cluster);
+            .filter(|head| Some(head.cluster) == log.cluster);
         let in_heads =
-            own_heads.map(|it| (it.snapshot.membership_at.index, it.snapshot.membership));
+            own_heads.map(|head| (head.snapshot.membership_at.index, head.snapshot.membership));
         let mut memberships: Vec<_> = in_heads.collect();
         memberships.extend(first.map(|membership| (Index(1), membership)));
         memberships.extend(members_file::read(files, dir));
@@ -237,18 +263,24 @@ impl<F: Files> Directory<F> {
         })
     }
 
-    /// Its entries, with those that are readable after a correction.
+    /// Returns the readable log of this directory, with flipped bits corrected if there are any.
     pub(super) fn best_remains(&self) -> &Remains<ReadOnly<F>> {
-        (self.corrected.as_ref()).map_or(&self.remains, |(remains, _)| remains)
+        self.corrected
+            .as_ref()
+            .map_or(&self.remains, |(remains, _)| remains)
     }
 
     fn known_members(&self) -> impl Iterator<Item = MemberId> {
-        let members = self.memberships.iter().flat_map(|(_, it)| it.members());
+        let members = self
+            .memberships
+            .iter()
+            .flat_map(|(_, membership)| membership.members());
         members.map(|(member, _)| member)
     }
 
     fn remove_foreign_snapshots(&mut self, cluster: Option<ClusterId>) -> Vec<Unused> {
-        let is_foreign = |copy: &mut _| head_of(copy).is_some_and(|it| Some(it.cluster) != cluster);
+        let is_foreign =
+            |copy: &mut _| head_of(copy).is_some_and(|head| Some(head.cluster) != cluster);
         let unused = |copy: SnapshotCopy<_>| Unused {
             path: copy.path,
             why: "it belongs to another cluster".into(),
@@ -260,8 +292,8 @@ impl<F: Files> Directory<F> {
     }
 }
 
-/// The member that a directory belongs to. None if damage hides it. Then no entry is readable, and
-/// the snapshots name their kind of state themselves.
+/// Returns the member that a directory belongs to, or `None` if its identity is corrupt. In that
+/// case no entry is readable, and the snapshots name their kind of state themselves.
 fn member_of<F: Files>(
     remains: &Remains<F>,
     dir: &Path,
@@ -269,7 +301,7 @@ fn member_of<F: Files>(
 ) -> Result<Option<MemberId>, RecoverError> {
     let identity = match decode_identity(remains.identity().to_vec().into()) {
         Ok(identity) => identity,
-        // Its commands may decode, and still mean something else.
+        // The commands of another release may decode, and still mean something else.
         Err(source) if is_other_version(&source) => {
             let dir = dir.to_path_buf();
             return Err(RecoverError::OtherVersion { dir, source });
@@ -315,7 +347,7 @@ fn head_of<F: Files>(copy: &SnapshotCopy<F>) -> Option<SnapshotHead> {
     Some(head)
 }
 
-/// The membership in entry 1, whose hash is the id of the cluster.
+/// Returns the membership in entry 1, whose hash is the id of the cluster.
 fn first_membership<F: Files>(remains: &Remains<F>) -> Option<Membership> {
     let run = remains.runs().into_iter().find(|run| run.first == 1)?;
     let first = RecordId {
@@ -332,9 +364,10 @@ fn first_membership<F: Files>(remains: &Remains<F>) -> Option<Membership> {
 
 impl LogFacts {
     /// # Errors
-    /// The log is intact, and belongs to no cluster or to another program.
+    /// If the log is intact, but belongs to no cluster or to another application.
     fn read<F: Files>(files: F, dir: &Path) -> Result<Self, RecoverError> {
-        // A salvage takes an incomplete last write for damage, so it is the second choice.
+        // Try a normal verification first, because a salvage treats an incomplete last write as
+        // corruption.
         let verified = Inspection::open_with(files.clone(), dir)?.verify();
         if let Err(error @ OpenError::UnknownVersion { .. }) = verified {
             return Err(InspectError::Open(error).into());
@@ -352,11 +385,12 @@ impl LogFacts {
         };
 
         let recovery = &verified.recovery;
-        let stored = recovery.metadata.clone();
-        let stored = stored.ok_or_else(|| RecoverError::NotFormed(dir.to_path_buf()))?;
-        let metadata = decode_metadata(stored.into());
-        let metadata =
-            metadata.map_err(|error| RecoverError::content(dir.display().to_string(), error))?;
+        let stored = recovery
+            .metadata
+            .clone()
+            .ok_or_else(|| RecoverError::NotFormed(dir.to_path_buf()))?;
+        let metadata = decode_metadata(stored.into())
+            .map_err(|error| RecoverError::content(dir.display().to_string(), error))?;
 
         Ok(Self::new(metadata, recovery))
     }
@@ -377,7 +411,8 @@ impl LogFacts {
     }
 }
 
-/// The readable metadata of a log, each with the last entry at its time.
+/// Returns the readable metadata records of a log, each with the entry that was last when the
+/// record was written.
 pub(super) fn stored_metadata<F: Files>(
     remains: &Remains<F>,
 ) -> impl Iterator<Item = (LogId, Metadata)> {

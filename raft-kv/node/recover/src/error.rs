@@ -1,4 +1,4 @@
-//! Why a recovery fails.
+//! The errors of disaster recovery.
 
 use std::error::Error;
 use std::path::PathBuf;
@@ -9,8 +9,8 @@ use raft_node_machine::backup_file::BackupWriteError;
 use raft_node_protocol::StateKind;
 use raft_node_protocol::wire::DecodeError;
 
-const UNKNOWN_CLUSTER: &str = "it is so corrupt that no file shows its cluster";
-const NOT_FORMED: &str = "this node never joined a cluster, so it has nothing to recover";
+const UNKNOWN_CLUSTER_MESSAGE: &str = "it is so corrupt that no file shows its cluster";
+const NOT_FORMED_MESSAGE: &str = "this node never joined a cluster, so it has nothing to recover";
 
 /// Why disaster recovery from data directories failed. The directories are unchanged.
 #[derive(thiserror::Error)]
@@ -20,50 +20,50 @@ pub enum RecoverError {
     #[error(transparent)]
     Inspect(#[from] InspectError),
     /// No file of a directory shows that it belongs to this cluster.
-    #[error("{}: {UNKNOWN_CLUSTER}", .0.display())]
+    #[error("{}: {UNKNOWN_CLUSTER_MESSAGE}", .0.display())]
     UnknownCluster(PathBuf),
     /// Corruption has left no state from which the recovery can start.
     #[error(
         "no state can be built from these directories: {0}; give the directories of all other nodes too, or restore a backup"
     )]
     NothingLeft(String),
-    /// The state or an entry is intact, but was written by another program or a newer release.
+    /// The state or an entry is intact, but was written by another application or a newer release.
     #[error("{what}: {source}")]
     Content {
-        /// The snapshot or the entry.
+        /// Names the snapshot or the entry that cannot be used.
         what: String,
-        /// What is wrong.
+        /// The error from decoding or applying the snapshot or entry.
         r#source: Box<dyn Error + Send + Sync>,
     },
     /// A directory belongs to a different kind of state machine.
     #[error("{}: it holds {stored}, and cannot be recovered as {expected}", dir.display())]
     OtherKind {
-        /// The directory.
+        /// The path of the data directory.
         dir: PathBuf,
-        /// The kind in the directory.
+        /// The kind of state machine in the directory.
         stored: StateKind,
-        /// The kind that was to be recovered.
+        /// The kind of state machine that the caller wanted to recover.
         expected: StateKind,
     },
     /// A directory has the format of an older or a newer release.
     #[error("{}: {source}", dir.display())]
     OtherVersion {
-        /// The directory.
+        /// The path of the data directory.
         dir: PathBuf,
-        /// The cause.
+        /// The decoding error that shows the other format.
         r#source: DecodeError,
     },
     /// The node that owns this directory never joined a cluster.
-    #[error("{}: {NOT_FORMED}", .0.display())]
+    #[error("{}: {NOT_FORMED_MESSAGE}", .0.display())]
     NotFormed(PathBuf),
     /// The directories belong to different clusters.
     #[error("{} belongs to cluster {first_cluster}, but {} to {other_cluster}; use directories of one cluster only", first.display(), other.display())]
     OtherCluster {
-        /// The first directory.
+        /// The first directory that names a cluster.
         first: PathBuf,
         /// The cluster of the first directory.
         first_cluster: ClusterId,
-        /// The other directory.
+        /// A directory that names a different cluster.
         other: PathBuf,
         /// The cluster of the other directory.
         other_cluster: ClusterId,
@@ -81,7 +81,7 @@ pub enum RecoverError {
     Within {
         /// The path of the backup.
         out: PathBuf,
-        /// The directory.
+        /// The path of the data directory.
         dir: PathBuf,
     },
     /// No directory was given.
@@ -99,11 +99,12 @@ impl RecoverError {
         Self::Content { what, source }
     }
 
-    /// Why a directory cannot be read, for a report that names the directory itself.
+    /// Returns the error message without the path of the directory, for a report that names the
+    /// path itself.
     pub(crate) fn without_directory(&self) -> String {
         match self {
-            Self::UnknownCluster(_) => UNKNOWN_CLUSTER.to_owned(),
-            Self::NotFormed(_) => NOT_FORMED.to_owned(),
+            Self::UnknownCluster(_) => UNKNOWN_CLUSTER_MESSAGE.to_owned(),
+            Self::NotFormed(_) => NOT_FORMED_MESSAGE.to_owned(),
             Self::Content { source, .. } => source.to_string(),
             other => other.to_string(),
         }

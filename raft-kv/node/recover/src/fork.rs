@@ -1,5 +1,5 @@
-//! Finds proof that the directories have two histories, as after a rollback. A recovery would keep
-//! one of them, or mix both, and report no loss.
+//! Detects a fork (split brain): proof that the directories have two histories, as after a
+//! rollback. A recovery would keep one history, or mix both, and report no loss.
 
 use std::collections::BTreeSet;
 
@@ -36,7 +36,10 @@ pub(super) fn find<F: Files>(directories: &Directories<F>, committed: &[LogId]) 
 fn find_different_entry<F: Files>(one: &Remains<F>, other: &Remains<F>) -> Option<Index> {
     let other_runs = other.runs();
     for run in one.runs() {
-        for other_run in other_runs.iter().filter(|it| it.term == run.term) {
+        for other_run in other_runs
+            .iter()
+            .filter(|other_run| other_run.term == run.term)
+        {
             let mut next = RecordId {
                 index: run.first.max(other_run.first),
                 term: run.term,

@@ -1,15 +1,15 @@
-//! Creates a backup from the data directories of stopped nodes, also from damaged ones. The
+//! Creates a backup from the data directories of stopped nodes, even from corrupt directories. The
 //! directories are not changed.
 //!
-//! This crate is internal, and has no stable API. Programs use `raft-node`.
+//! This crate is internal, and has no stable API. Applications use `raft-node`.
 //!
-//! 1. [`Directories`] finds out what each directory has, and to which cluster it belongs.
-//! 2. [`Log`] decides which entries are on the newest branch, and reads them from any copy.
-//! 3. A [`Replay`] passes them to a state that was loaded from a snapshot.
-//! 4. [`Output`] writes the backup.
+//! 1. [`Directories`] scans the log and snapshots of each directory, and identifies the cluster.
+//! 2. [`MergedLog`] decides which entries are on the newest branch, and reads them from any copy.
+//! 3. A [`Replay`] applies these entries to a state that was loaded from a snapshot.
+//! 4. [`BackupOutput`] writes the backup.
 //!
-//! [`recover`] does all that for a state machine that needs its whole snapshot. A state that can do
-//! without lost parts loads its snapshots itself, and uses the same four steps.
+//! [`recover`] runs all four steps for a state machine that needs its whole snapshot. A state
+//! machine that tolerates lost parts loads its snapshots itself, and uses the same four steps.
 //!
 //! A node does not know which of its last entries were committed, so the backup contains all of
 //! them. The [`Report`] says how many these are.

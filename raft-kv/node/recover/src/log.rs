@@ -7,7 +7,7 @@
 //! 2. The newest known entry that contradicts no committed one. Its log has all entries that were
 //!    committed in earlier terms (paper §5.4.1).
 //! 3. An entry that a majority has stored, and that contradicts none of the others. This decides
-//!    where damage hides which entry a new term has followed.
+//!    where corruption hides which entry a new term has followed.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -21,18 +21,19 @@ use raft_node_replica::wire::{EntryRun, Inventory};
 use super::directories::{Directories, Directory, stored_metadata};
 use super::{Obstacle, RecoverError, Replay, Unapplied, fork};
 
-/// The most bytes of entries that are read at once.
+/// The maximum number of bytes of entries that one read returns.
 pub(super) const READ_BYTES: usize = 1 << 20;
 
-/// The entries of all directories.
+/// One view of the logs of all directories, which decides which entries to trust.
 pub struct Log<'a, F: Files> {
     pub(super) directories: &'a Directories<F>,
-    /// The readable entries of all directories.
+    /// The runs of readable entries in all directories. A run is a range of indexes within one
+    /// term.
     runs: Vec<Run>,
     /// Entries that are known to be committed.
     committed: Vec<LogId>,
     newest: LogId,
-    /// All entries of the same terms up to these are trusted too.
+    /// The ids of trusted entries. All earlier entries of their terms are trusted too.
     trusted: Vec<LogId>,
 }
 
@@ -44,7 +45,7 @@ pub(super) fn contradicts(one: LogId, other: LogId) -> bool {
 }
 
 impl<'a, F: Files> Log<'a, F> {
-    /// Decides which entries are trusted.
+    /// Merges the logs of all directories, and decides which entries are trusted.
     ///
     /// # Errors
     /// [`RecoverError::Forked`] if the directories have two histories.
@@ -54,7 +55,7 @@ impl<'a, F: Files> Log<'a, F> {
             directories,
             runs: used
                 .iter()
-                .flat_map(|it| it.best_remains().runs())
+                .flat_map(|directory| directory.best_remains().runs())
                 .collect(),
             committed: Vec::new(),
             newest: LogId::ZERO,
@@ -64,23 +65,27 @@ impl<'a, F: Files> Log<'a, F> {
         let snapshots = directories.snapshots();
         let stored = used
             .iter()
-            .flat_map(|it| stored_metadata(it.best_remains()));
-        let commits = stored.filter_map(|(last, it)| log.ancestor_at(last, it.hard_state.commit));
+            .flat_map(|directory| stored_metadata(directory.best_remains()));
+        let commits =
+            stored.filter_map(|(last, metadata)| log.ancestor_at(last, metadata.hard_state.commit));
         // Every log of a cluster begins with the same entry.
-        let first = log.runs.iter().filter(|run| run.first == 1);
-        let first = first.map(|run| LogId::new(1, run.term));
+        let first = log
+            .runs
+            .iter()
+            .filter(|run| run.first == 1)
+            .map(|run| LogId::new(1, run.term));
 
         let known: BTreeSet<LogId> = commits.chain(first).chain(snapshots).collect();
-        log.committed = known.iter().flat_map(|&it| log.ancestors(it)).collect();
+        log.committed = known.iter().flat_map(|&id| log.ancestors(id)).collect();
         if let Some(index) = fork::find(directories, &log.committed) {
             return Err(RecoverError::Forked(index));
         }
         log.trusted = log.committed.clone();
 
         let run_ends = log.runs.iter().map(|run| LogId::new(run.last, run.term));
-        let log_ends = used.iter().filter_map(|it| it.log.last);
+        let log_ends = used.iter().filter_map(|directory| directory.log.last);
         let ends: BTreeSet<LogId> = run_ends.chain(log_ends).chain(known).collect();
-        let newest = ends.into_iter().rfind(|&it| log.fits(it, &log.committed));
+        let newest = ends.into_iter().rfind(|&end| log.fits(end, &log.committed));
         log.newest = newest.unwrap_or_default();
         log.trusted.extend(log.ancestors(log.newest));
 
@@ -93,11 +98,14 @@ impl<'a, F: Files> Log<'a, F> {
         Ok(log)
     }
 
-    /// An entry, and the first and last known entry of each term before it.
+    /// Returns `last` and its known ancestors at term boundaries, newest first: the first and last
+    /// known entry of each term.
     fn ancestors(&self, mut last: LogId) -> Vec<LogId> {
         let mut ancestors = vec![last];
         // All entries of a term come from the log of one leader.
-        while let Some(run) = (self.runs.iter())
+        while let Some(run) = self
+            .runs
+            .iter()
             .filter(|run| run.term == last.term.0 && run.first <= last.index.0)
             .min_by_key(|run| run.first)
         {
@@ -107,36 +115,38 @@ impl<'a, F: Files> Log<'a, F> {
         ancestors
     }
 
-    /// The last known entry up to an index, in the log that ends with `last`.
+    /// Returns the last known entry at or before `index`, in the log that ends with `last`.
     fn ancestor_at(&self, last: LogId, index: Index) -> Option<LogId> {
         let ancestors = self.ancestors(last);
-        let term = ancestors.iter().find(|it| it.index <= index)?.term;
-        let last_of_term = ancestors.iter().find(|it| it.term == term)?;
+        let term = ancestors.iter().find(|id| id.index <= index)?.term;
+        let last_of_term = ancestors.iter().find(|id| id.term == term)?;
 
         let index = index.min(last_of_term.index);
         Some(LogId { index, term })
     }
 
-    /// Whether an entry can be in one log with these.
+    /// Whether `entry` and its ancestors can be in one log with all of `others`.
     fn fits(&self, entry: LogId, others: &[LogId]) -> bool {
         let fits = |own| others.iter().all(|&other| !contradicts(own, other));
         self.ancestors(entry).into_iter().all(fits)
     }
 
-    /// The highest index that an entry of a term can have beside the trusted ones of later terms.
+    /// Returns the highest index that an entry of `term` can have without contradicting a trusted
+    /// entry of a later term.
     fn limit_of(&self, term: u64) -> u64 {
-        let later = self.trusted.iter().filter(|it| it.term.0 > term);
-        later.map(|it| it.index.0 - 1).min().unwrap_or(u64::MAX)
+        let later = self.trusted.iter().filter(|id| id.term.0 > term);
+        later.map(|id| id.index.0 - 1).min().unwrap_or(u64::MAX)
     }
 
-    /// The last entry of a term that a majority has stored, if it fits the trusted ones.
+    /// Returns the last entry of `term` that a majority has stored, unless it contradicts a trusted
+    /// entry.
     fn last_of_majority(&self, term: u64) -> Option<LogId> {
         let (_, membership) = self.directories.membership()?;
         // An absent voter, or one that has compacted these entries, may never have had them.
         let last_of_voter = |voter| {
             let used = self.directories.used.iter();
-            let own = used.filter(|it| it.member == Some(voter));
-            let runs = own.flat_map(|it| it.best_remains().runs());
+            let own = used.filter(|directory| directory.member == Some(voter));
+            let runs = own.flat_map(|directory| directory.best_remains().runs());
             let of_term = runs.filter(|run| run.term == term);
             of_term.map(|run| run.last).max().unwrap_or(0)
         };
@@ -152,14 +162,14 @@ impl<'a, F: Files> Log<'a, F> {
         (self.fits(last, &self.trusted) && self.runs.iter().any(exists)).then_some(last)
     }
 
-    /// The last entry of each term among the trusted entries that continue `last` without a gap, in
-    /// ascending order.
+    /// Returns the last entry of each term among the trusted entries that follow `last` without a
+    /// gap, in ascending order.
     pub fn trusted_after(&self, last: LogId) -> Vec<LogId> {
         self.ends_after(last, &self.trusted)
     }
 
-    /// Like [`trusted_after`](Self::trusted_after), for the entries up to an index that are known to
-    /// be committed.
+    /// Like [`trusted_term_ends_after`](Self::trusted_term_ends_after), but only for entries up to
+    /// `until` that are known to be committed.
     pub fn committed_after(&self, last: LogId, until: Index) -> Vec<LogId> {
         let ends = self.ends_after(last, &self.committed).into_iter();
         let cut = |end: LogId| LogId::new(end.index.min(until).0, end.term.0);
@@ -168,8 +178,8 @@ impl<'a, F: Files> Log<'a, F> {
 
     fn ends_after(&self, last: LogId, trusted: &[LogId]) -> Vec<LogId> {
         let trusted_part = |run: &Run| {
-            let trusted = trusted.iter().filter(|it| it.term.0 == run.term);
-            let last = trusted.map(|it| it.index.0).max()?.min(run.last);
+            let trusted = trusted.iter().filter(|id| id.term.0 == run.term);
+            let last = trusted.map(|id| id.index.0).max()?.min(run.last);
             (run.first <= last).then_some(EntryRun {
                 term: run.term,
                 first: run.first,
@@ -187,19 +197,27 @@ impl<'a, F: Files> Log<'a, F> {
             ..OwnLog::EMPTY
         };
         let route = Inventories::of(&BTreeMap::from([(NodeId(1), inventory)])).best_route(&own);
-        route.into_iter().flat_map(|it| it.ends).rev().collect()
+        route
+            .into_iter()
+            .flat_map(|route| route.ends)
+            .rev()
+            .collect()
     }
 
-    /// Reads consecutive entries of one term, or none if `first` cannot be read. If that takes a
-    /// correction, returns only `first`, with the flipped bits of its directory.
+    /// Reads consecutive entries of one term, or none if `first` is unreadable. If reading needs a
+    /// bit correction, returns only `first`, with the flipped bits of its directory.
     pub(super) fn read(&self, first: LogId) -> Result<(Vec<Entry>, &[FlippedBit]), RecoverError> {
         let id = RecordId {
             index: first.index.0,
             term: first.term.0,
         };
-        let intact = |it: &Directory<F>| (it.remains.read(id, READ_BYTES), &[][..]);
-        let corrected = self.directories.used.iter().flat_map(|it| &it.corrected);
-        let corrected = corrected.map(|(remains, flipped)| (remains.read(id, 0), &flipped[..]));
+        let intact = |directory: &Directory<F>| (directory.remains.read(id, READ_BYTES), &[][..]);
+        let corrected = self
+            .directories
+            .used
+            .iter()
+            .flat_map(|directory| &directory.corrected)
+            .map(|(remains, flipped)| (remains.read(id, 0), &flipped[..]));
 
         let mut copies = self.directories.used.iter().map(intact).chain(corrected);
         let found = copies.find(|(records, _)| !records.is_empty());
@@ -210,7 +228,7 @@ impl<'a, F: Files> Log<'a, F> {
         Ok((entries.map_err(failed)?, flipped))
     }
 
-    /// All readable entries of all directories, also those that are not trusted.
+    /// Iterates over all readable entries of all directories, including untrusted entries.
     pub fn all_entries(&self) -> impl Iterator<Item = Entry> {
         self.runs.iter().flat_map(move |run| {
             let mut next = run.first;
@@ -219,34 +237,38 @@ impl<'a, F: Files> Log<'a, F> {
                 next = entries.last()?.id.index.0 + 1;
                 Some(entries)
             });
-            batches.flatten().take_while(|it| it.id.index.0 <= run.last)
+            batches
+                .flatten()
+                .take_while(|entry| entry.id.index.0 <= run.last)
         })
     }
 
-    /// The last entry up to a trusted one that is known to be committed.
+    /// Returns the highest index that is known to be committed, up to the trusted entry `last`.
     pub(super) fn commit_up_to(&self, last: LogId) -> Index {
         // An entry of a later term may belong to another branch.
-        let known = self.committed.iter().filter(|it| it.term <= last.term);
-        let highest = known.map(|it| it.index).max();
+        let known = self.committed.iter().filter(|id| id.term <= last.term);
+        let highest = known.map(|id| id.index).max();
         highest.unwrap_or(Index::ZERO).min(last.index)
     }
 
-    /// What is known to follow a state.
+    /// Describes the known entries that a replay has not applied. Returns `None` if the replay has
+    /// reached the newest entry.
     pub(super) fn after(&self, state: &Replay) -> Option<Unapplied> {
         if state.last >= self.newest {
             return None;
         }
         let first = state.last.index.next();
 
-        // The entries that may be on the newest branch.
+        // Collect the index ranges of the entries that may be on the newest branch.
         let later = self.runs.iter().filter(|run| run.term >= state.last.term.0);
-        let possible = later.filter_map(|run| {
-            let start = run.first.max(first.0);
-            let end = run.last.min(self.limit_of(run.term));
-            let fits = start <= end && self.fits(LogId::new(start, run.term), &self.trusted);
-            fits.then_some((start, end))
-        });
-        let possible: BTreeSet<(u64, u64)> = possible.collect();
+        let possible: BTreeSet<(u64, u64)> = later
+            .filter_map(|run| {
+                let start = run.first.max(first.0);
+                let end = run.last.min(self.limit_of(run.term));
+                let fits = start <= end && self.fits(LogId::new(start, run.term), &self.trusted);
+                fits.then_some((start, end))
+            })
+            .collect();
 
         let mut readable = 0;
         let mut counted = state.last.index.0;

@@ -1,4 +1,4 @@
-//! Recovers a state machine that needs all of its snapshot.
+//! Disaster recovery for a generic state machine, which needs a complete snapshot.
 
 use std::path::{Path, PathBuf};
 
@@ -51,7 +51,8 @@ pub fn recover<M: StateMachine<Output = Encoded>>(
     Ok(Recovered { report, backup })
 }
 
-/// Gives an empty state machine the newest complete snapshot, and the entries after it.
+/// Restores the newest complete snapshot into an empty state machine, and applies the entries after
+/// it.
 ///
 /// # Errors
 /// [`RecoverError::NothingLeft`] or [`RecoverError::Content`].
@@ -66,7 +67,8 @@ pub fn rebuild(
         apply_entry(machine, entry).map(|()| true)
     })?;
 
-    // The log has made up for the other damaged snapshots.
+    // Report only the snapshots after the last applied entry. The log has made up for the other
+    // corrupt snapshots.
     let mut needed: Vec<LogId> = directories.snapshots();
     needed.retain(|last| *last > replay.last);
     let files = needed
@@ -85,8 +87,10 @@ fn restore_newest(
 ) -> Result<Replay, RecoverError> {
     for last in directories.snapshots().into_iter().rev() {
         let copies = directories.snapshot_copies(last);
-        // A state machine may take the end of the intact bytes for the end of its state.
-        let Some(snapshot) = SnapshotCopy::combine(&copies).find(|it| it.is_complete) else {
+        // Skip an incomplete snapshot, because a state machine may mistake the end of the intact
+        // bytes for the end of its state.
+        let Some(snapshot) = SnapshotCopy::combine(&copies).find(|combined| combined.is_complete)
+        else {
             continue;
         };
 

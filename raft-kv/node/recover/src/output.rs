@@ -1,4 +1,4 @@
-//! The file that a recovery writes.
+//! The backup file that a recovery writes.
 
 use std::path::{Path, PathBuf};
 
@@ -8,7 +8,8 @@ use raft_node_machine::wire::SnapshotHead;
 
 use crate::RecoverError;
 
-/// A backup that is not written yet. Create it first, because everything else may take long.
+/// The backup file of a recovery, before its content is written. Create it first, so that a wrong
+/// path fails before the slow steps.
 #[derive(Debug)]
 pub struct Output {
     draft: BackupWriter,
@@ -16,10 +17,12 @@ pub struct Output {
 }
 
 impl Output {
-    /// Prepares the backup `out` of these directories. With `force`, it replaces an existing file.
+    /// Prepares the backup file `out` for a recovery from `dirs`. With `force`, the backup replaces
+    /// an existing file.
     ///
     /// # Errors
-    /// A path is wrong, or the file cannot be created.
+    /// If a directory is given twice, if `out` is inside a directory, or if the file cannot be
+    /// created.
     pub fn create(dirs: &[PathBuf], out: &Path, force: bool) -> Result<Self, RecoverError> {
         check_places(dirs, out)?;
         Ok(Self {
@@ -28,7 +31,7 @@ impl Output {
         })
     }
 
-    /// Writes the backup, and verifies it as one with the content `C`.
+    /// Writes the backup, and verifies that it can be read as the content type `C`.
     ///
     /// # Errors
     /// [`RecoverError::Writer`]. No file is left.
@@ -37,12 +40,14 @@ impl Output {
         head: &SnapshotHead,
         state: StateSnapshot,
     ) -> Result<C::Summary, RecoverError> {
-        let written = self.draft.write_state(head, state);
-        let written = written.map_err(|source| BackupWriteError::Io {
-            file: self.path,
-            what: "write the backup",
-            source,
-        })?;
+        let written =
+            self.draft
+                .write_state(head, state)
+                .map_err(|source| BackupWriteError::Io {
+                    file: self.path,
+                    what: "write the backup",
+                    source,
+                })?;
         Ok(written.finish::<C>()?.summary())
     }
 }
@@ -54,7 +59,7 @@ fn check_places(dirs: &[PathBuf], out: &Path) -> Result<(), RecoverError> {
     let place = |path: &Path| path.canonicalize().ok();
     // If `out` is a link, the backup is written to its target.
     let into = place(out).or_else(|| place(directory_of(out)));
-    // Standard output is not in the current directory.
+    // The path `-` means standard output, not a file in the current directory.
     let into = into.filter(|_| out != Path::new("-"));
 
     let mut seen = Vec::new();

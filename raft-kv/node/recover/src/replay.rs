@@ -1,4 +1,4 @@
-//! Passes the entries after a snapshot to a state, and reports how far that has led.
+//! Replays the log entries after a snapshot on a state machine, and reports how far the replay got.
 
 use raft_core::{Entry, LogId, Payload, Snapshot};
 use raft_log::Files;
@@ -9,32 +9,34 @@ use raft_node_replica::Fatal;
 
 use crate::{Directories, Log, RecoverError, Report, Unused};
 
-/// The position of a state in the log.
+/// The progress of replaying the log on a recovered state.
 #[derive(Debug, Default)]
 pub struct Replay {
     /// The last applied entry.
     pub last: LogId,
-    /// The flipped bits in files from which something was taken after a correction.
+    /// The corrected bit flips in the files from which the state has taken data.
     pub corrected: Vec<FlippedBit>,
-    /// The last entry of the snapshot that it began with.
+    /// The last entry of the snapshot from which the replay started.
     snapshot: Option<LogId>,
-    /// The cluster and the newest membership. None if that is lost, or nothing is applied.
+    /// The snapshot head, with the cluster id and the newest membership. `None` if the head is
+    /// lost, or nothing is applied.
     head: Option<SnapshotHead>,
-    /// Whether the next entry depends on something that is lost.
+    /// Whether the replay has stopped because the next entry depends on lost data.
     pub(crate) is_blocked: bool,
 }
 
-/// The end of a [`Replay`].
+/// The result of a finished [`Replay`].
 #[derive(Debug)]
 pub struct Rebuilt {
-    /// The head for a backup of the state.
+    /// The snapshot head for a backup of the rebuilt state.
     pub head: SnapshotHead,
-    /// What the state was built from.
+    /// Which files and log entries the state was built from.
     pub report: Report,
 }
 
 impl Replay {
-    /// Begins after the snapshot at `last`, whose head may be lost. The default begins at entry 1.
+    /// Creates a replay that starts after the snapshot at `last`, whose head may be lost.
+    /// [`Replay::default`] starts at entry 1.
     #[must_use]
     pub fn after_snapshot(last: LogId, head: Option<SnapshotHead>) -> Self {
         Self {
@@ -45,11 +47,11 @@ impl Replay {
         }
     }
 
-    /// Applies the next entries as far as possible. `ends` has the last one of each term. `apply`
-    /// returns false if the effect of an entry depends on something that is lost.
+    /// Applies the next entries as far as possible. `term_ends` has the last entry to apply of each
+    /// term. `apply` returns false if the effect of an entry depends on lost data.
     ///
     /// # Errors
-    /// An intact entry cannot be decoded, or an error of `apply`.
+    /// If an intact entry cannot be decoded, or if `apply` fails.
     pub fn run(
         &mut self,
         log: &Log<'_, impl Files>,
@@ -73,7 +75,10 @@ impl Replay {
                         self.corrected.push(bit.clone());
                     }
                 }
-                for entry in entries.iter().take_while(|it| it.id.index <= end.index) {
+                for entry in entries
+                    .iter()
+                    .take_while(|entry| entry.id.index <= end.index)
+                {
                     if !apply(entry)? {
                         self.is_blocked = true;
                         return Ok(());
@@ -102,7 +107,8 @@ impl Replay {
         }
     }
 
-    /// Ends the replay. `unused` are the snapshots that were needed, and could not be used.
+    /// Ends the replay, and builds its report. `unused` lists the snapshots that were needed, but
+    /// could not be used.
     ///
     /// # Errors
     /// [`RecoverError::NothingLeft`].
@@ -130,7 +136,8 @@ impl Replay {
         Ok(Rebuilt { head, report })
     }
 
-    /// The head for a backup of this state. None if nothing is applied, or no membership is known.
+    /// Returns the snapshot head for a backup of the replayed state. Returns `None` if nothing is
+    /// applied, or no membership is known.
     fn backup_head(&self, directories: &Directories<impl Files>) -> Option<SnapshotHead> {
         // A restored cluster has its own members, so any membership serves.
         let substitute = || {
@@ -152,9 +159,10 @@ impl Replay {
 /// Applies an entry to a state machine.
 ///
 /// # Errors
-/// [`RecoverError::Content`] if it does not know the command, or panics. It names the entry.
+/// [`RecoverError::Content`] if the state machine does not know the command, or panics. The error
+/// names the entry.
 pub fn apply_entry(machine: &mut impl StateMachine, entry: &Entry) -> Result<(), RecoverError> {
-    // The text of a `Fatal` is for the operator of a running node.
+    // Reword a `Fatal`, whose own message is meant for the operator of a running node.
     let why = match raft_node_replica::apply_entry(machine, entry) {
         Ok(_) => return Ok(()),
         Err(Fatal::Apply { at, error }) => format!("cannot apply entry {at}: {error}"),
@@ -166,7 +174,7 @@ pub fn apply_entry(machine: &mut impl StateMachine, entry: &Entry) -> Result<(),
     Err(RecoverError::content("the log".into(), why))
 }
 
-/// The head of a cluster that has begun with this membership.
+/// Returns the snapshot head of a cluster whose initial membership is the membership of `snapshot`.
 fn first_head(snapshot: Snapshot) -> SnapshotHead {
     SnapshotHead {
         cluster: wire::cluster_id(&snapshot.membership),
@@ -175,12 +183,12 @@ fn first_head(snapshot: Snapshot) -> SnapshotHead {
     }
 }
 
-/// The error if there is no state.
+/// Creates the error for directories from which no state can be built.
 fn nothing_left(unused: &[Unused]) -> RecoverError {
-    let reasons = unused
+    let mut reasons: Vec<String> = unused
         .iter()
-        .map(|it| format!("{}: {}", it.path.display(), it.why));
-    let mut reasons: Vec<String> = reasons.collect();
+        .map(|file| format!("{}: {}", file.path.display(), file.why))
+        .collect();
     if reasons.is_empty() {
         reasons.push("they have no snapshot with its head".into());
     }

@@ -9,7 +9,7 @@ use raft_log::salvage::FlippedBit;
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct Report {
-    /// The directories that were used, in the order in which they were given.
+    /// The data directories that were used, in the order in which they were given.
     pub candidates: Vec<Candidate>,
     /// The directories and files that could not be used.
     pub unused: Vec<Unused>,
@@ -31,7 +31,7 @@ pub struct Report {
 /// A data directory that the recovery used.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Candidate {
-    /// The path.
+    /// The path of the data directory.
     pub dir: PathBuf,
     /// The member that the directory belongs to. `None` if no file identifies the member.
     pub member: Option<MemberId>,
@@ -46,7 +46,7 @@ pub struct Candidate {
 /// A directory or a file that could not be used.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Unused {
-    /// The path.
+    /// The path of the unused directory or file.
     pub path: PathBuf,
     /// Why the directory or file could not be used.
     pub why: String,
@@ -77,12 +77,17 @@ pub enum Obstacle {
 }
 
 impl Report {
-    /// The voters whose directories were not used, or may have lost unknown entries.
+    /// Returns the voters whose directories were not used, or may have lost unknown entries.
     pub fn missing(&self) -> impl Iterator<Item = MemberId> {
-        let has_known_end = |it: &Candidate| it.last.is_some() && !it.has_incomplete_write;
-        // Of several copies of a directory, the damaged one may be the latest.
+        let has_known_end =
+            |directory: &Candidate| directory.last.is_some() && !directory.has_incomplete_write;
+        // All copies of a member's directory need a known end, because a corrupt copy may be the
+        // latest.
         let counts = move |member: MemberId| {
-            let own = (self.candidates.iter()).filter(|it| it.member == Some(member));
+            let own = self
+                .candidates
+                .iter()
+                .filter(|directory| directory.member == Some(member));
             own.clone().next().is_some() && own.clone().all(has_known_end)
         };
 

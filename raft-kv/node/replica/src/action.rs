@@ -1,4 +1,4 @@
-//! What a replica asks the node loop to do.
+//! The output of a replica: actions for the node loop, worker jobs, notices and errors.
 
 use std::fmt;
 use std::path::PathBuf;
@@ -17,17 +17,17 @@ use crate::fetch::Block;
 use crate::wire::{FetchRequest, PeerMessage, RecordedOutputs};
 use crate::{Backend, ObjectToRead, SnapshotRequest};
 
-/// The members of a committed membership whose nodes have started.
+/// The addresses of the members in a committed membership, without unstarted members.
 #[derive(Debug)]
 pub struct CommittedMembers {
     /// The log index of the membership.
     pub at: Index,
-    /// Their addresses.
+    /// The address of each member.
     pub addresses: NodeAddresses,
 }
 
 impl CommittedMembers {
-    /// What a node announces to its clients.
+    /// Converts the addresses into the list that a node announces to its clients.
     #[must_use]
     pub fn for_clients(&self) -> MemberAddresses {
         MemberAddresses {
@@ -37,7 +37,8 @@ impl CommittedMembers {
     }
 }
 
-/// An action for the node loop. `W` and `R` are the waiters of writes and reads.
+/// An action for the node loop. `W` and `R` are the *waiters* of writes and reads: the caller's
+/// handles for delivering a result.
 #[derive(Debug)]
 #[must_use = "every action must be carried out"]
 pub enum Action<B: Backend, W, R> {
@@ -48,19 +49,19 @@ pub enum Action<B: Backend, W, R> {
         /// The message.
         message: PeerMessage,
     },
-    /// Write this to the log, atomically. Then call
+    /// Write the job to the log, atomically. Then call
     /// [`Replica::persisted`](crate::Replica::persisted).
     Persist(PersistJob),
     /// Read entries from the log. Then call [`Replica::fetched`](crate::Replica::fetched).
     Fetch(FetchJob),
-    /// Do this on another thread.
+    /// Run a job on a worker thread.
     Work(WorkerJob<B>),
-    /// Compact the log: a snapshot covers these entries.
+    /// Compact the log, because a snapshot covers its first entries.
     CompactLog {
         /// The last entry to remove.
         up_to: Index,
     },
-    /// Call `retire_segments` of the log, because its files are damaged, and report the result.
+    /// Call the log's `retire_segments`, because its files are corrupt, and report the result.
     RetireSegments,
     /// The addresses of the other nodes have changed. This is the complete list, which may contain
     /// this node too.
@@ -71,51 +72,50 @@ pub enum Action<B: Backend, W, R> {
     Written {
         /// The waiter of the command.
         waiter: W,
-        /// The position of its entry in the log.
+        /// The index and term of the command's log entry.
         at: LogId,
-        /// The result.
+        /// The output of the state machine.
         output: B::Output,
     },
     /// A membership change has ended.
     Changed {
-        /// The number that [`Replica::change_membership`](crate::Replica::change_membership)
-        /// returned.
+        /// The id that [`Replica::change_membership`](crate::Replica::change_membership) returned.
         id: ProposalId,
         /// The entry of the final membership, or unknown.
         outcome: Outcome,
     },
-    /// A command has no result.
+    /// A command was not applied, or its outcome is unknown.
     WriteFailed {
         /// The waiter of the command.
         waiter: W,
-        /// The reason.
+        /// Whether the command certainly failed, or may still be applied.
         why: WriteFailure,
     },
-    /// A read can be answered from the state machine, now or later.
+    /// A read can be served from the state machine, now or later.
     ReadReady(R),
-    /// A read cannot be answered.
+    /// A read cannot be served.
     ReadFailed {
         /// The waiter of the read.
         waiter: R,
-        /// The reason.
+        /// Why the read failed.
         why: NotApplied,
     },
-    /// Something to log. Nothing else needs to be done.
+    /// Log an event. Nothing else needs to be done.
     Notice(Notice),
     /// Stop the node now, without any further acknowledgement. This is the last action.
     Fatal(Fatal),
 }
 
-/// Work on files, which may wait for the disk.
+/// A job for a worker thread, because it may block on the disk.
 #[must_use = "every job must be done"]
 pub enum WorkerJob<B: Backend> {
     /// Write a snapshot: its head, then the image. Call
     /// [`Replica::snapshot_taken`](crate::Replica::snapshot_taken) when it is durable, or has
     /// failed.
     Take {
-        /// What the replica has asked for.
+        /// The snapshot's head and garbage policy.
         request: SnapshotRequest,
-        /// The state.
+        /// The point-in-time image of the state to write.
         image: B::Image,
     },
     /// Read the snapshot that the log refers to. Then call
@@ -124,77 +124,77 @@ pub enum WorkerJob<B: Backend> {
     Restore {
         /// The file to read.
         file: SnapshotFile,
-        /// An empty state. The present one stays in use until this one is complete.
+        /// An empty state to read the snapshot into. The current state stays in use until then.
         state: B::State,
     },
     /// Drop the state that a snapshot has replaced. This may take long.
     Forget(B::State),
-    /// Read the blocks that a member asks for. That may be this node.
+    /// Read the blocks that a member requests. The member may be this node itself.
     Read {
-        /// The member.
+        /// The member that requests the blocks.
         to: MemberId,
-        /// Its request.
+        /// The member's fetch request.
         request: FetchRequest,
         /// The object that the request names.
         object: ObjectToRead<B::Object>,
     },
-    /// Keep a snapshot and its parts readable until [`WorkerJob::Release`], also if a newer
-    /// one replaces them.
+    /// Keep a snapshot and its parts readable until [`WorkerJob::UnpinSnapshot`], even if a newer
+    /// snapshot replaces them.
     Hold {
-        /// The snapshot.
+        /// The snapshot to keep readable.
         file: SnapshotFile,
     },
     /// Close the files of a snapshot that is not announced any more.
     Release {
-        /// The snapshot.
+        /// The snapshot that was pinned.
         file: SnapshotFile,
     },
-    /// Read a whole file and check it. Then call
+    /// Read a whole snapshot file and verify its checksums. Then call
     /// [`Replica::snapshot_verified`](crate::Replica::snapshot_verified).
     Verify {
-        /// The file.
+        /// The snapshot file to verify.
         file: SnapshotFile,
     },
     /// Write the next blocks of a snapshot that this node fetches.
     Write {
-        /// The snapshot.
+        /// The snapshot that is being fetched.
         file: SnapshotFile,
-        /// The number of this transfer, to pass back with the result.
+        /// The id of the snapshot transfer, to pass back with the result.
         transfer: u64,
         /// The cluster that the snapshot must belong to.
         cluster: ClusterId,
-        /// The blocks.
+        /// The fetched blocks, in file order.
         blocks: Vec<Block>,
     },
-    /// Make the complete file of that snapshot durable, and give it its name.
+    /// Make a completely fetched snapshot file durable, and give it its final name.
     Finish {
-        /// The snapshot.
+        /// The snapshot that is being fetched.
         file: SnapshotFile,
-        /// The number of this transfer, to pass back with the result.
+        /// The id of the snapshot transfer, to pass back with the result.
         transfer: u64,
     },
     /// Remove the incomplete file of the snapshot that this node was fetching.
     Discard,
-    /// Write the file `members`.
+    /// Record a committed membership in the file `members`.
     RecordMembers {
         /// The log index of the membership.
         at: Index,
         /// The membership.
         membership: Membership,
     },
-    /// Write the file `outputs`, even if the node is stopping.
+    /// Record the output hashes in the file `outputs`, even if the node is stopping.
     RecordOutputs(Box<RecordedOutputs>),
-    /// Work on the files that the state keeps beside its snapshot.
+    /// Run a job of the backend, on the files that it keeps beside its snapshot.
     Backend {
-        /// The thread.
+        /// The worker thread that runs the job.
         lane: Lane,
-        /// The work.
+        /// The backend's job.
         job: B::Job,
     },
 }
 
 impl<B: Backend> WorkerJob<B> {
-    /// The thread that does it.
+    /// The worker thread that runs this job.
     pub fn lane(&self) -> Lane {
         match self {
             Self::Take { .. } | Self::Verify { .. } => Lane::Take,
@@ -212,7 +212,7 @@ impl<B: Backend> WorkerJob<B> {
 }
 
 impl<B: Backend> fmt::Debug for WorkerJob<B> {
-    /// Leaves out the state and the blocks.
+    /// Formats a summary of the job, without the state and the blocks.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Take { request, .. } => {
@@ -235,27 +235,28 @@ impl<B: Backend> fmt::Debug for WorkerJob<B> {
     }
 }
 
-/// What a snapshot does with the garbage in the files of the backend.
+/// How much obsolete data a snapshot removes from the files of the backend.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Garbage {
-    /// It removes only as much as is worth the cost.
+    /// Remove only as much garbage as is worth the cost.
     Limit,
-    /// It removes all of it.
+    /// Remove all garbage, as a defragmentation requires.
     Remove,
 }
 
-/// The threads for jobs. Jobs of one lane run in their order, and do not delay those of another.
+/// A worker thread with its job queue. Jobs of one lane run in order, and do not delay the jobs of
+/// another lane.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Lane {
     /// Takes and verifies snapshots, with a low priority.
     Take,
-    /// Reads blocks for members.
+    /// Reads the blocks that members fetch from this node.
     Send,
     /// Receives and restores snapshots, and frees memory.
     Receive,
-    /// Only for the backend: saves what has happened between snapshots.
+    /// Writes the backend's files between snapshots.
     StateWrite,
-    /// Only for the backend: reads its files.
+    /// Reads the backend's files.
     StateRead,
 }
 
@@ -269,7 +270,7 @@ impl Lane {
         Self::StateRead,
     ];
 
-    /// The name of its thread.
+    /// The name of the lane's worker thread.
     #[must_use]
     pub fn thread_name(self) -> &'static str {
         match self {
@@ -285,7 +286,7 @@ impl Lane {
 /// Why a request was certainly not carried out.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum NotApplied {
-    /// This node has not joined a cluster yet. Says what it waits for.
+    /// This node has not joined a cluster yet. The problem says what the node waits for.
     #[error("this node has not joined a cluster yet: {0}")]
     NotFormed(Box<Problem>),
     /// This node is not the leader.
@@ -308,10 +309,10 @@ pub enum NotApplied {
     /// The command is larger than the log allows.
     #[error("the command is too large")]
     TooLarge,
-    /// The request is impossible. Says why.
+    /// The request is invalid, for the given reason.
     #[error("{0}")]
     Refused(String),
-    /// The request is impossible now, but may be possible soon.
+    /// The request cannot be served now, but a retry may succeed soon.
     #[error("{0}")]
     NotNow(Box<Problem>),
     /// An operator's request does not fit the state of a node or of the membership.
@@ -328,40 +329,40 @@ pub enum NotApplied {
 /// Why a write has no result.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum WriteFailure {
-    /// It was not applied, and never will be.
+    /// The write was not applied, and never will be.
     NotApplied(NotApplied),
-    /// It may have been applied, or may be applied later.
+    /// The write may have been applied, or may be applied later.
     Unknown,
 }
 
-/// What every reply contains.
+/// A summary of a node's Raft state, for the header of every response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct View {
-    /// The cluster; unknown until it is formed.
+    /// The cluster id, which is unknown until the cluster is formed.
     pub cluster: ClusterId,
-    /// This node.
+    /// The id of this node.
     pub node: NodeId,
-    /// Its term.
+    /// The node's current term.
     pub term: Term,
-    /// Its role.
+    /// The node's current role.
     pub role: RoleName,
-    /// The last entry that its state machine has applied.
+    /// The last entry that the node's state machine has applied.
     pub applied: Index,
-    /// Whether it leads, or has heard a leader within an election timeout.
+    /// Whether the node is the leader, or has heard from a leader within an election timeout.
     pub hears_leader: bool,
 }
 
-/// Something to log.
+/// An event that the node loop should log.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Notice {
-    /// An event of the core.
+    /// An event that `raft-core` has reported.
     Core(Event),
-    /// A message of another node was not used.
+    /// The core has rejected a message from another node.
     Rejected {
         /// The sender.
         from: MemberId,
-        /// The reason.
+        /// Why the core rejected the message.
         why: Rejected,
     },
     /// A follower could not be sent a snapshot. The leader tries again, after a longer pause each
@@ -369,17 +370,17 @@ pub enum Notice {
     SnapshotNotSent {
         /// The follower.
         to: MemberId,
-        /// The reason.
+        /// Why the snapshot was not sent.
         why: &'static str,
     },
     /// The backend could not store the state of a snapshot that this node fetches.
     SnapshotNotStored {
         /// The last entry of the snapshot.
         last: LogId,
-        /// The reason.
+        /// Why the state was not stored.
         why: String,
     },
-    /// The backend warns of something that needs no place in the status.
+    /// A warning of the backend that is only logged, and not shown in the status.
     Warning(Box<Problem>),
     /// The backend has saved one of its files.
     StateSaved,
@@ -388,12 +389,12 @@ pub enum Notice {
         /// What has failed, and why.
         why: String,
     },
-    /// Another node has supplied parts of the state that are damaged here.
+    /// Corrupt parts of this node's state were repaired with copies from another node.
     PartsRepaired {
-        /// Their number.
+        /// The number of repaired parts.
         count: usize,
     },
-    /// The cluster version or the toolkit version has risen.
+    /// The cluster version or the toolkit version was upgraded.
     VersionRaised {
         /// The versions that are in force now.
         versions: FormatVersions,
@@ -408,46 +409,46 @@ pub enum Notice {
     /// A voter has been silent for long enough, but is not replaced. Reported when the reason
     /// changes.
     NotReplaced {
-        /// The voter.
+        /// The silent voter.
         voter: MemberId,
-        /// The reason.
+        /// Why the voter is not replaced.
         why: String,
     },
-    /// This leader adds a standby again that has a new data directory.
+    /// This leader re-adds a standby that has come back with a new data directory.
     StandbyRejoins {
-        /// The standby as it is now.
+        /// The standby, with its new incarnation.
         standby: MemberId,
     },
     /// This leader readmits a member that has a new data directory.
     Readmitting {
-        /// The member as it was.
+        /// The member, with its old incarnation.
         old: MemberId,
-        /// The member as it is now.
+        /// The member, with its new incarnation.
         new: MemberId,
     },
     /// This leader transfers leadership to a voter with a higher priority.
     ReturningLeadership {
-        /// The voter.
+        /// The voter with the higher priority.
         to: NodeId,
     },
-    /// This leader binds a member to its node, which has started.
+    /// This leader binds an unstarted member to the incarnation of its node, which has now started.
     MemberStarted {
-        /// The member as it is now.
+        /// The member, with the incarnation of its started node.
         member: MemberId,
     },
-    /// The time of an operator's pause of replacements is over.
+    /// An operator's pause of automatic voter replacement has expired.
     PauseEnded,
     /// The cluster is formed, and this disk holds its first membership.
     Formed {
-        /// The cluster.
+        /// The id of the new cluster.
         cluster: ClusterId,
     },
     /// A member came back with a new data directory and tried to bootstrap the cluster again. It
     /// was told that the cluster exists. Reported once for each such directory.
     Wiped {
-        /// The member, as the membership has it.
+        /// The member, with the incarnation that the membership records.
         member: MemberId,
-        /// The member as it is now.
+        /// The member, with the incarnation of its new data directory.
         now: MemberId,
     },
 }
@@ -465,9 +466,9 @@ pub enum Fatal {
     /// The state machine cannot apply an entry.
     #[error("this node stops before entry {at}, which it cannot apply: {error}")]
     Apply {
-        /// The entry.
+        /// The index and term of the entry.
         at: LogId,
-        /// The reason.
+        /// The error that the state machine returned.
         error: ApplyError,
     },
     /// The state machine panicked when it applied an entry.
@@ -476,7 +477,7 @@ pub enum Fatal {
          Correct the program and start it again: it continues from this entry"
     )]
     ApplyPanicked {
-        /// The entry.
+        /// The index and term of the entry.
         at: LogId,
         /// The message of the panic.
         message: String,
@@ -486,7 +487,7 @@ pub enum Fatal {
     OtherState {
         /// The last entry in the snapshot.
         last: LogId,
-        /// The reason.
+        /// Why the state machine cannot read the snapshot.
         why: String,
     },
     /// The database has failed, or does not belong to the log. The text says what to do.
@@ -517,12 +518,14 @@ pub enum Fatal {
     },
 }
 
+/// The start of the message of [`Fatal::Retired`].
 const RETIRED: &str = "a restored cluster has retired this cluster, through its node";
+/// The advice at the end of each error that halts a node.
 const HALTED: &str = "This node has halted, and refuses to start again. \
     Its data directory may hold the only copy of acknowledged writes, so keep it and recover its data";
 
 impl Fatal {
-    /// Why the node must not start again on its data directory. Returns `None` if it may.
+    /// Returns why the node must not start again on its data directory, or `None` if it may.
     #[doc(hidden)]
     #[must_use]
     pub fn reason_to_halt(&self) -> Option<String> {
@@ -568,7 +571,7 @@ pub enum Exit {
         "cannot read the snapshot that the log continues from, so this node stopped; check the disk, or replace the node: {0}"
     )]
     Snapshot(String),
-    /// The node cannot continue.
+    /// The replica has hit a fatal error.
     #[error(transparent)]
     Fatal(#[from] Fatal),
     /// A thread of the node panicked, outside of `apply`. The log is intact.

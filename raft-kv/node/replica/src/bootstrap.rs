@@ -24,13 +24,13 @@
 //! Promises need not be durable: a node that forgets one has not joined yet, and the proof uses
 //! nothing else. The proof also holds if messages are lost or reordered.
 //!
-//! It does not cover members that were added later. If a node is wiped whose list does not
-//! list them, it could bootstrap a second cluster. So it [waits](Bootstrap::hold) first. Meanwhile,
-//! members of the existing cluster connect and report that this node is one of them. A node that
-//! only its own machine can reach does not wait.
+//! The proof does not cover members that were added later. A wiped node whose initial members do
+//! not include them could bootstrap a second cluster. So it [waits](Bootstrap::delay_start) first.
+//! Meanwhile, members of the existing cluster connect and report that this node is one of them. A
+//! node that only its own machine can reach does not wait.
 //!
-//! A node may learn that the cluster exists without it: a member answers its hello, or refuses its
-//! connection. Then it gives no more promises, and waits to be added.
+//! A node may learn that the cluster exists without it: a member responds to its hello, or refuses
+//! its connection. Then it gives no more promises, and waits to be added.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -50,7 +50,7 @@ const HELLOS_MISSED_MAX: u32 = 10;
 /// Addresses of nodes, as `host:port`.
 pub type NodeAddresses = BTreeMap<NodeId, String>;
 
-/// What the node should do next.
+/// The next step of a node that is bootstrapping a cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Verdict {
     /// Continue to wait.
@@ -77,7 +77,7 @@ pub enum BootstrapError {
     OtherIncarnation {
         /// The existing cluster.
         cluster: ClusterId,
-        /// The member in the cluster.
+        /// This node's id, with the incarnation that the cluster knows.
         member: MemberId,
         /// The incarnation of this node's data directory.
         here: Incarnation,
@@ -92,7 +92,7 @@ pub enum BootstrapError {
     AnotherRuns {
         /// The existing cluster.
         cluster: ClusterId,
-        /// This node.
+        /// The id of this node.
         node: NodeId,
     },
 }
@@ -132,7 +132,7 @@ pub fn check_initial_members(
 
     let mut at = BTreeMap::new();
     for (&node, address) in initial_members {
-        // Only one node can answer at an address, so the other one would never be reached.
+        // Only one node can listen at an address, so the other node would never be reached.
         if let Some(other) = at.insert(address, node) {
             return Err(InitialMembersError::SameAddress(
                 other,
@@ -142,7 +142,7 @@ pub fn check_initial_members(
         }
     }
 
-    // Only the form is checked, so any incarnation will do.
+    // Validity does not depend on incarnations, so any value will do.
     membership(initial_members, |_| Some(Incarnation::ZERO))
         .map(drop)
         .map_err(InitialMembersError::Membership)
@@ -189,7 +189,7 @@ pub struct Bootstrap {
     hello_every_ticks: u32,
     /// Ticks until the next hello; 0 if it is due.
     hello_in_ticks: u32,
-    /// For how many ticks the cluster must not start yet.
+    /// The remaining ticks before this node may start the cluster.
     held_ticks: u32,
 }
 
@@ -198,7 +198,7 @@ impl Bootstrap {
     /// the state `restored`, or with an empty one.
     ///
     /// # Errors
-    /// Those of [`check_initial_members`].
+    /// The errors of [`check_initial_members`].
     pub fn new(
         me: MemberId,
         initial_members: NodeAddresses,
@@ -237,7 +237,7 @@ impl Bootstrap {
         self.held_ticks = self.held_ticks.max(ticks);
     }
 
-    /// Advances the time.
+    /// Advances the hello timer and the start delay, and expires the mismatches of silent nodes.
     pub fn tick(&mut self, elapsed_ticks: u32) {
         self.held_ticks = self.held_ticks.saturating_sub(elapsed_ticks);
         self.hello_in_ticks = self.hello_in_ticks.saturating_sub(elapsed_ticks);
@@ -302,15 +302,16 @@ impl Bootstrap {
                 .is_none_or(|old| old.known != last.known);
 
             self.hellos.insert(node, last);
-            // Answer news at once, so that a bootstrap takes round trips and not hello intervals. A
-            // hello without news is not answered, or two nodes would keep each other busy.
+            // Respond to new information at once, so that a bootstrap takes round trips and not
+            // hello intervals. Other hellos get no response, or two nodes would keep each other
+            // busy.
             if has_news || self.known() != before {
                 self.hello_in_ticks = 0;
             }
             return;
         };
 
-        // While the lists differ, this node must not promise anything about the other one.
+        // While the lists differ, this node must not promise anything about the other node.
         self.hellos.remove(&node);
         let disagreement = Disagreement {
             what: differences,
@@ -322,12 +323,12 @@ impl Bootstrap {
         }
     }
 
-    /// Processes the answer of a node whose cluster already exists.
+    /// Processes the response of a node whose cluster already exists.
     ///
     /// # Errors
     /// The node cannot start, see [`BootstrapError`].
     pub fn on_formed(&self, formed: &Formed) -> Result<Verdict, BootstrapError> {
-        // Ignore a contradictory message.
+        // Ignore a message whose cluster id is not the hash of its first membership.
         if cluster_id(&formed.initial_membership) != formed.cluster {
             return Ok(Verdict::Wait);
         }
@@ -386,10 +387,10 @@ impl Bootstrap {
         Verdict::Bootstrap(membership.expect("`new` has checked these nodes and addresses"))
     }
 
-    /// What this node waits for.
+    /// Describes why the bootstrap has not finished yet, for the status and the log.
     #[must_use]
     pub fn waits_for(&self) -> Problem {
-        // First, because this does not end by itself.
+        // Report a configuration mismatch first, because only an operator can resolve it.
         if let Some((node, Disagreement { what, .. })) = self.disagreements.first_key_value() {
             return what.kind.clone().with_text(format!(
                 "node {node} was started for a different cluster: {what}"
@@ -415,7 +416,7 @@ impl Bootstrap {
         }
 
         let known = self.known();
-        // These nodes answer this one, but have not heard from all others.
+        // Find the nodes that reach this node, but have not heard from all other initial members.
         let behind: Vec<NodeId> = self
             .hellos
             .iter()
@@ -500,7 +501,7 @@ fn compare_restored_states(
         (Some(here), Some(there)) => (here, there),
     };
 
-    // First the backup itself: if that differs, the rest differs too.
+    // Compare the source backups first: if they differ, everything else differs too.
     if here.source != there.source {
         return Some(format!(
             "it was restored from another backup: up to {} with checksum {:08x} here, up to {} with {:08x} there",
@@ -516,7 +517,7 @@ fn compare_restored_states(
     Some("the same backup was restored with another revision jump or choice of access, or by another release".into())
 }
 
-/// Formats a list of nodes for people.
+/// Displays node ids as "node 1" or "nodes 1, 2".
 struct Nodes<'a>(&'a [NodeId]);
 
 impl fmt::Display for Nodes<'_> {

@@ -13,7 +13,7 @@ use raft_node_protocol::wire::DecodeError;
 
 use crate::wire::{self, MemberContext, Metadata, NodeInfo};
 
-/// What the node at the other end of a connection says about itself.
+/// Decodes a peer's release and address from its handshake. If that fails, the release is unknown.
 pub fn node_info(hello: &raft_net_tcp::Hello) -> NodeInfo {
     let info = wire::decode_node_info(hello.application.clone());
     info.unwrap_or_else(|_| NodeInfo {
@@ -27,7 +27,7 @@ pub fn address(context: &Bytes) -> Option<String> {
     Some(MemberContext::decode(context).ok()?.address)
 }
 
-/// The context of a member. It is empty if it cannot be decoded.
+/// Decodes the context of a member. Returns an empty context if the bytes are invalid.
 pub fn context(context: &Bytes) -> MemberContext {
     MemberContext::decode(context).unwrap_or_default()
 }
@@ -82,8 +82,8 @@ fn record(entry: &Entry) -> OwnedRecord {
 /// Converts records of the log into entries of the core.
 ///
 /// # Errors
-/// If the checksum of a record is correct but its content does not decode. A newer release
-/// or another program has written it.
+/// If the checksum of a record is correct but its content does not decode. A newer release or
+/// another application has written it.
 pub fn entries(records: Vec<OwnedRecord>) -> Result<Vec<Entry>, DecodeError> {
     records
         .into_iter()
@@ -97,7 +97,7 @@ pub fn entries(records: Vec<OwnedRecord>) -> Result<Vec<Entry>, DecodeError> {
         .collect()
 }
 
-/// Converts the id of a snapshot file for the log.
+/// Converts a `SnapshotFile` into raft-log's `SnapshotId`.
 pub fn snapshot_id(file: SnapshotFile) -> SnapshotId {
     SnapshotId {
         index: file.last.index.0,
@@ -107,7 +107,7 @@ pub fn snapshot_id(file: SnapshotFile) -> SnapshotId {
     }
 }
 
-/// Converts the id of a snapshot file from the log.
+/// Converts raft-log's `SnapshotId` into a `SnapshotFile`.
 pub fn snapshot_file(id: SnapshotId) -> SnapshotFile {
     SnapshotFile {
         last: LogId::new(id.index, id.term),

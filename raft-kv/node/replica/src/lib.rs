@@ -1,6 +1,6 @@
-//! All decisions of a node, and the messages between nodes, without I/O.
+//! The logic of a node and the encoding of peer messages, without I/O.
 //!
-//! This crate is internal. Programs use `raft-node` or `raft-kv`.
+//! This crate is internal. Applications use `raft-node` or `raft-kv`.
 
 #![allow(missing_docs)]
 
@@ -19,7 +19,7 @@ pub mod wire;
 #[cfg(doc)]
 pub mod wire_format;
 
-/// Lets damaged nodes complete each other's logs, without a leader.
+/// Log repair: nodes with corrupt logs fetch missing entries from each other, without a leader.
 pub mod repair {
     pub use crate::parts::log_repair::NotFound;
 }

@@ -3,10 +3,10 @@
 //! # Format
 //!
 //! The name of an object is an [`Object`], encoded with postcard. Its variants say what the blocks
-//! are. Names that begin with 3 or more belong to the [backend](crate::Backend::object).
+//! are. Names that begin with 3 or more belong to the [backend](crate::Backend::object_to_read).
 //!
-//! Segments differ between members, and so are no objects. A node never fetches its term, its vote
-//! or its incarnation.
+//! Segments differ between members, so they are not objects. A node never fetches its term, its
+//! vote or its incarnation.
 
 use bytes::Bytes;
 use raft_core::LogId;
@@ -16,7 +16,7 @@ use serde::{Deserialize, Serialize};
 use crate::convert::snapshot_id;
 use crate::wire::BlockId;
 
-/// Something whose blocks are equal on every member that has them.
+/// Data that members fetch from each other. Its blocks are identical on every member that has them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Object {
     /// A snapshot file. The id of a block is the offset and the length of a part with a checksum:
@@ -31,8 +31,8 @@ pub enum Object {
     /// The log entries of a term, also truncated ones. The id of a block is an index and 0. Its
     /// content is the kind of the entry (one byte) and its payload.
     Entries { term: u64 },
-    /// The [inventory](crate::wire::Inventory) of a node, which no other node has. The id of its
-    /// only block is 0 and 0.
+    /// The [inventory](crate::wire::Inventory) of a node, which only that node can supply. Its only
+    /// block has the id (0, 0).
     Inventory { node: u64 },
 }
 
@@ -47,7 +47,7 @@ impl Object {
         }
     }
 
-    /// The file, if this is a snapshot.
+    /// The snapshot file that this object names, or `None` for other objects.
     #[must_use]
     pub fn snapshot_file(self) -> Option<SnapshotFile> {
         let Self::Snapshot {
@@ -66,14 +66,15 @@ impl Object {
         })
     }
 
-    /// The name in a request.
+    /// Encodes the object's name for a fetch request.
     #[must_use]
     pub fn name(self) -> Bytes {
         let name = postcard::to_extend(&self, Vec::new());
-        name.expect("memory takes every name").into()
+        name.expect("encoding into a Vec cannot fail").into()
     }
 
-    /// None if the name belongs to an object of the backend, or of a newer release.
+    /// Decodes an object's name. Returns `None` if the name belongs to an object of the backend, or
+    /// of a newer release.
     #[must_use]
     pub fn with_name(name: &[u8]) -> Option<Self> {
         let (object, rest) = postcard::take_from_bytes(name).ok()?;
@@ -81,7 +82,7 @@ impl Object {
     }
 }
 
-/// All blocks of a snapshot file.
+/// The ids of all blocks of a snapshot file, in order.
 pub fn snapshot_blocks(file: SnapshotFile) -> impl Iterator<Item = BlockId> {
     snapshot_id(file).parts().map(|part| BlockId {
         major: part.start,

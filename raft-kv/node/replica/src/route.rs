@@ -1,4 +1,5 @@
-//! Finds the most up-to-date log that the inventories of all nodes add up to.
+//! Plans a log repair: finds the most up-to-date log that can be assembled from the entries and
+//! snapshots that the inventories of all nodes list.
 //!
 //! An index and a term identify an entry and all entries before it (Log Matching), and each entry
 //! names the term of the one before it. So the entries of all nodes form a tree, with gaps. The
@@ -18,7 +19,7 @@ use raft_node_machine::wire::SnapshotFile;
 
 use crate::wire::{EntryRun, Inventory};
 
-/// What a node has to fetch.
+/// The snapshot and the entries that a node must fetch to repair its log.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Route {
     /// The snapshot that ends at `prev`. None if the node's log contains that entry.
@@ -30,18 +31,18 @@ pub struct Route {
 }
 
 impl Route {
-    /// The last entry of the log after the route.
+    /// The last entry that the log has once the route is fetched.
     pub fn last(&self) -> LogId {
         self.ends.first().copied().unwrap_or(self.prev)
     }
 }
 
-/// The log that a route has to continue.
+/// A summary of this node's log, which a route must continue.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct OwnLog {
     /// The highest term of which the log accepts entries.
     pub term: Term,
-    /// What the log has to reach, before its node can be elected again.
+    /// The entry that the log must reach before its node can be elected again.
     pub claim: Option<LogId>,
     /// The last entry that is known to be committed. No route replaces it.
     pub commit: LogId,
@@ -85,8 +86,8 @@ impl OwnLog {
         self.ends.last().copied().unwrap_or(self.commit)
     }
 
-    /// The last entry of this log among those of one term, from `first` to `last`. Entries before
-    /// `commit` do not count.
+    /// The last entry that this log shares with the range from `first` to `last`, which has one
+    /// term. Entries before `commit` do not count.
     fn last_among(&self, first: Index, last: LogId) -> Option<LogId> {
         let count = self.ends.partition_point(|end| end.term <= last.term);
         let ends = self.ends.get(..count)?;
@@ -108,7 +109,7 @@ impl OwnLog {
 struct Span {
     first: Index,
     last: LogId,
-    /// The earliest entry that is known to be in one log with them.
+    /// The earliest entry that is known to be in the same log as the span.
     root: LogId,
 }
 
@@ -131,7 +132,7 @@ impl Span {
         }
     }
 
-    /// The last of these entries that may be `entry`, or come before it in its log.
+    /// The last entry of the span that may be `entry`, or precede `entry` in its log.
     fn last_up_to(&self, entry: LogId) -> Option<LogId> {
         let limit = match self.last.term.cmp(&entry.term) {
             Ordering::Greater => return None,
@@ -143,7 +144,7 @@ impl Span {
     }
 }
 
-/// The entries and snapshots of all nodes that have answered.
+/// The entries and snapshots of all nodes that have sent an inventory.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Inventories {
     /// Runs that neither overlap nor touch, by their first entries.
@@ -157,7 +158,7 @@ impl Inventories {
     pub fn of(inventories: &BTreeMap<NodeId, Inventory>) -> Self {
         let mut runs: Vec<EntryRun> = inventories
             .values()
-            .flat_map(|it| &it.runs)
+            .flat_map(|inventory| &inventory.runs)
             .copied()
             .collect();
         runs.sort_by_key(|run| (run.term, run.first));
@@ -187,14 +188,17 @@ impl Inventories {
         }
     }
 
-    /// Whether a node has another file for the same entry. That happens if nodes have different
-    /// settings. Its first blocks would be accepted, and no later ones would fit them.
+    /// Whether `node` has a different snapshot file with the same last entry as `file`. That
+    /// happens if nodes have different settings. A download would accept the first blocks of the
+    /// different file, and no later blocks would fit them.
     pub fn has_other_file(&self, node: NodeId, file: SnapshotFile) -> bool {
         let mut snapshots = self.snapshots.iter();
-        snapshots.any(|(it, nodes)| it.last == file.last && *it != file && nodes.contains(&node))
+        snapshots.any(|(other, nodes)| {
+            other.last == file.last && *other != file && nodes.contains(&node)
+        })
     }
 
-    /// Leaves out a snapshot of which a part is damaged on all nodes.
+    /// Excludes a snapshot from all routes, because a part of it is corrupt on all nodes.
     pub fn exclude(&mut self, file: SnapshotFile) {
         self.excluded.insert(file);
     }
@@ -203,9 +207,9 @@ impl Inventories {
         (self.snapshots.keys()).filter(|file| !self.excluded.contains(file))
     }
 
-    /// The route to the most up-to-date log. None if this node's log is that already.
+    /// The route to the most up-to-date log. None if no route improves this node's log.
     pub fn best_route(&self, own: &OwnLog) -> Option<Route> {
-        // A snapshot that cannot be read is committed too.
+        // An unreadable snapshot still proves that its entries are committed.
         let snapshots = self.snapshots.keys().map(|file| file.last);
         let committed = snapshots.fold(own.commit, LogId::max);
         let spans = self.spans(committed);
@@ -218,8 +222,10 @@ impl Inventories {
 
         // The trunk may end with lost entries that were never committed. If all other nodes kept
         // their claims because of them, none could be elected.
-        let ends = spans.iter().map(|span| span.last);
-        let ends = ends.take_while(|end| *end >= claim.max(committed));
+        let ends = spans
+            .iter()
+            .map(|span| span.last)
+            .take_while(|end| *end >= claim.max(committed));
         self.first_route(ends, own).or(on_trunk)
     }
 
@@ -248,17 +254,18 @@ impl Inventories {
         spans
     }
 
-    /// The route to the first of these entries that has one. They are in descending order.
+    /// The route to the first reachable entry in `ends`, which are in descending order.
     fn first_route(&self, ends: impl Iterator<Item = LogId>, own: &OwnLog) -> Option<Route> {
         let mut visited = BTreeSet::new();
 
-        // The core refuses entries of a later term than its own.
+        // The core rejects entries of a later term than its own.
         ends.filter(|end| end.term <= own.term)
             .take_while(|end| *end > own.last())
             .find_map(|end| self.route_to(end, own, &mut visited))
     }
 
-    /// Searches backwards from `end`. Earlier searches have found no route from those in `visited`.
+    /// Searches backwards for a route to `end`. `visited` has the entries from which earlier
+    /// searches have found no route.
     fn route_to(
         &self,
         mut end: LogId,
@@ -268,13 +275,21 @@ impl Inventories {
         let mut ends = Vec::new();
         let mut from_snapshot = None;
         while visited.insert(end) {
-            let run = self.runs.range(..=end).next_back().map(|(_, run)| run);
-            let run = run.filter(|run| run.term == end.term.0 && run.last >= end.index.0);
+            let run = self
+                .runs
+                .range(..=end)
+                .next_back()
+                .map(|(_, run)| run)
+                .filter(|run| run.term == end.term.0 && run.last >= end.index.0);
             // This log or a snapshot may have the last entry before a run, even if no run has it.
             let first = run.map_or(end.index, |run| Index(run.first));
             let route = |snapshot, prev: LogId| {
-                let ends = ends.iter().chain([&end]).filter(|end| **end != prev);
-                let ends = ends.copied().collect();
+                let ends = ends
+                    .iter()
+                    .chain([&end])
+                    .filter(|end| **end != prev)
+                    .copied()
+                    .collect();
                 Route {
                     snapshot,
                     prev,

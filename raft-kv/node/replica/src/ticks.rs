@@ -10,7 +10,7 @@ pub fn tick_times(ticks: u64) -> Duration {
     Duration::from_millis(millis(ticks))
 }
 
-/// The number of whole ticks in a time.
+/// Converts a duration to ticks, rounding down.
 pub const fn ticks_in(time: Duration) -> u64 {
     let ticks = time.as_millis() / TICK.as_millis();
     if ticks > u64::MAX as u128 {

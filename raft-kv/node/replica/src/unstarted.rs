@@ -1,12 +1,12 @@
 //! Members that were added before their nodes run.
 //!
 //! Such a member is a learner with the incarnation [`UNSTARTED`], which no data directory has. So
-//! nobody answers for it, it never catches up, and it counts in no majority. The core needs no rule
-//! for it.
+//! no node responds for it, it never catches up, and it counts in no majority. The core needs no
+//! rule for it.
 //!
 //! When the leader reaches a node with the member's id at the member's address, it *binds* the
-//! member: one change replaces the incarnation by that of the node, and keeps everything else. No
-//! change leads back, so a node with another data directory never follows without an operator. If
+//! member: one change replaces the incarnation by that of the node, and keeps everything else.
+//! Binding is irreversible, so only an operator can move the member to another data directory. If
 //! the entry is truncated, the node has never been a voter, and the next leader binds the member
 //! again.
 
@@ -29,8 +29,8 @@ pub fn is_unstarted(membership: &Membership, node: NodeId) -> bool {
 
 /// The members that are not bound to a data directory yet, with their addresses.
 pub fn unstarted_addresses(membership: &Membership) -> BTreeMap<NodeId, String> {
-    let members = membership.members();
-    members
+    membership
+        .members()
         .filter(|(member, _)| member.incarnation == UNSTARTED)
         .filter_map(|(member, context)| Some((member.node, convert::address(context)?)))
         .collect()
@@ -42,7 +42,8 @@ pub fn started_members(membership: &Membership) -> impl Iterator<Item = MemberId
     members.filter(|member| member.incarnation != UNSTARTED)
 }
 
-/// The change that binds a member to a node. None unless the member is unstarted.
+/// The membership change that binds an unstarted member to the incarnation of its started node.
+/// Returns `None` unless the member is unstarted.
 pub fn binding(membership: &Membership, found: MemberId) -> Option<MembershipChange> {
     let member = membership.member(found.node)?;
     if member.incarnation != UNSTARTED {

@@ -15,7 +15,7 @@
 //! | 36 | 8 | sender's boot number |
 //! | 44 | 8 + 8 | addressee: node, incarnation |
 //! | 60 | 8 | term |
-//! | 68 | 8 + 8 | request id: asker's boot number, number |
+//! | 68 | 8 + 8 | request id: requester's boot number, number |
 //! | 84 | | fields of the message |
 //!
 //! | message | | fields |
@@ -68,7 +68,7 @@
 //! | 1 | response | the id of the request; the sender's applied index; bytes: the first of the blocks |
 //!
 //! `raft-kv/node/replica/src/fetch/response.rs` specifies the blocks of a response, and
-//! `raft-kv/node/replica/src/objects.rs` the objects. A node responds only to members.
+//! `raft-kv/node/replica/src/fetch_objects.rs` the objects. A node responds only to members.
 //!
 //! An inventory is a list of runs and a list of snapshots, in packed form, at most 262,144 in all.
 //! A run has a term, its first and its last index, and optionally the term before it. A snapshot
@@ -91,14 +91,14 @@
 //! | 0 | announcement | the leader's term; list of at most 64 other members to ask first: node, incarnation |
 //! | 1 | progress | 0 and the number of stored blocks; 1: complete and durable; or given up, because 2: a block was not found, 3: the disk is full, 4: it could not be stored |
 //!
-//! The leader repeats its announcement, and the follower answers each one. When the snapshot is
+//! The leader repeats its announcement, and the follower responds to each one. When the snapshot is
 //! complete, the snapshot request of `raft-core` follows as an envelope.
 //!
 //! # Ping message
 //!
 //! Each voter pings the other voters and the standbys, in frames of kind 5. Up to release 0.2.0, it
-//! did so only for standbys and readmissions. A message is the version, 1, and one of these in packed
-//! form. All numbers are `u64`:
+//! did so only for standbys and readmissions. A message is the version, 1, and one of these in
+//! packed form. All numbers are `u64`:
 //!
 //! | variant | | fields |
 //! |---|---|---|
@@ -108,7 +108,7 @@
 //! # Hash report
 //!
 //! Members send each other their hashes in frames of kind 6. A message is the version, 1, and these
-//! fields in packed form. All numbers are `u64`, and `wire/hashes.rs` explains them:
+//! fields in packed form. All numbers are `u64`, and `wire/hash_report.rs` explains them:
 //!
 //! - stamp; `Option` of the last stamp that was heard; wants a reply `bool`; format; run
 //! - two lists of index and hash, at most 256 in all: the sums of outputs, and the states
@@ -138,9 +138,9 @@
 //! handshake itself, because an older release may read it. A node that sends nothing, or nothing
 //! readable, supports version 1, as every release does.
 //!
-//! The address is the advertised one, or else the one on which the node listens. If its host
-//! is `0.0.0.0` or `::`, the reader takes the IP address of the connection instead. Only releases up to
-//! 0.2.0 dial this address. `docs/addresses.md` explains the process id.
+//! The address is the advertised one, or else the one on which the node listens. If its host is
+//! `0.0.0.0` or `::`, the reader takes the IP address of the connection instead. Only releases up
+//! to 0.2.0 dial this address. `docs/addresses.md` explains the process id.
 //!
 //! A restored cluster retires its predecessor in the handshake too. It connects as a client, with
 //! the id of the old cluster and the blob `retire`. It rejects old nodes with application code 6.

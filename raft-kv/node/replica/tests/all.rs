@@ -1,4 +1,4 @@
-//! The tests of this crate. They are one program, because linking one for each file takes long.
+//! The tests of this crate. They are one binary, because linking one for each file takes long.
 #![allow(
     clippy::unwrap_used,
     clippy::indexing_slicing,

@@ -1,5 +1,5 @@
-//! Writes the logs of random histories of Raft, and damages all but one copy of each committed
-//! entry. What remains must have a route to all of them.
+//! Writes the logs of random Raft histories, and corrupts all but one copy of each committed entry.
+//! A repair route must still reach all committed entries.
 
 use std::collections::BTreeMap;
 use std::io::Write;
@@ -57,7 +57,7 @@ impl Node {
         (self.terms.last().copied(), self.terms.len())
     }
 
-    /// Appends what it lacks of a leader's entries, and truncates what conflicts with them.
+    /// Appends the leader's entries that this log lacks, and truncates conflicting entries.
     fn follow(&mut self, leader: &[u64]) {
         let pairs = self.terms.iter().zip(leader);
         let common = pairs.take_while(|(own, other)| own == other).count();
@@ -105,7 +105,7 @@ impl Node {
     }
 }
 
-/// Lets leaders replace each other. Returns the disks, and the terms of the committed entries.
+/// Simulates a random series of leaders. Returns the disks, and the terms of the committed entries.
 fn history(rng: &mut Rng) -> (Vec<SimDisk>, Vec<u64>) {
     let mut nodes: Vec<Node> = (0..rng.u8(3..=5)).map(|_| Node::new()).collect();
     let majority = nodes.len() / 2 + 1;
@@ -141,7 +141,7 @@ fn history(rng: &mut Rng) -> (Vec<SimDisk>, Vec<u64>) {
     (nodes.into_iter().map(|node| node.disk).collect(), committed)
 }
 
-/// Some bytes of a node's file.
+/// A byte range in a node's file.
 #[derive(Clone)]
 struct Extent {
     node: usize,
@@ -197,7 +197,7 @@ fn choose_copies(disks: &[SimDisk], committed: &[u64], rng: &mut Rng) -> Vec<Ext
     chosen
 }
 
-/// Damages a file in a random way, except for some of its bytes.
+/// Corrupts a file in a random way, except for the `spared` byte ranges.
 fn damage(disk: &SimDisk, file: &Path, spared: &[Range<usize>], rng: &mut Rng) {
     if spared.contains(&(0..disk.content(file).unwrap().len())) {
         return;
@@ -263,7 +263,7 @@ fn check_route(disks: &[SimDisk], committed: &[u64]) {
         for index in terms.len() as u64 + 1..=end.index.0 {
             let mut copies = remains
                 .iter()
-                .flat_map(|it| it.read(RecordId { index, term }, 0));
+                .flat_map(|files| files.read(RecordId { index, term }, 0));
             assert_eq!(copies.next().unwrap().payload, payload(index, term));
             terms.push(term);
         }
@@ -294,8 +294,8 @@ fn one_copy_of_each_committed_entry_is_enough() {
                 for file in disk.files() {
                     let here = copies
                         .iter()
-                        .filter(|it| it.node == node && it.file == file);
-                    let spared: Vec<_> = here.map(|it| it.bytes.clone()).collect();
+                        .filter(|copy| copy.node == node && copy.file == file);
+                    let spared: Vec<_> = here.map(|copy| copy.bytes.clone()).collect();
                     damage(disk, &file, &spared, &mut rng);
                 }
 
@@ -340,7 +340,7 @@ fn logs_with_many_gaps_complete_each_other() {
         });
         Remains::scan(disk, dir()).unwrap()
     });
-    assert!(remains.iter().all(|it| it.runs().len() >= 20_000));
+    assert!(remains.iter().all(|files| files.runs().len() >= 20_000));
 
     let inventories = (1..).map(NodeId).zip(remains.iter().map(inventory));
     let route = Inventories::of(&inventories.collect()).best_route(&OwnLog::EMPTY);

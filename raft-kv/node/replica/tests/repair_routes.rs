@@ -1,4 +1,4 @@
-//! Compares the routes of a repair with an oracle that knows all logs as they were.
+//! Compares the routes of a repair with an oracle that knows all logs from before the corruption.
 
 use raft_core::{LogId, NodeId, Term};
 use raft_node_replica::route::{Inventories, OwnLog, Route};
@@ -7,7 +7,7 @@ use raft_node_replica::wire::{EntryRun, Inventory, ListedSnapshot};
 /// The terms of the entries in all longest logs. Three leaders have replaced each other's entries.
 const BRANCHES: [[u64; 4]; 3] = [[1, 1, 1, 1], [1, 1, 2, 2], [1, 1, 2, 3]];
 
-/// What a node finds of a log, if the bits of `readable` say which entries it can read.
+/// The inventory of a log, where the bits of `readable` say which entries are intact.
 fn inventory(log: &[u64], readable: usize) -> Inventory {
     let is_readable = |at: usize| readable >> at & 1 == 1;
     let run = |at: usize| EntryRun {
@@ -53,7 +53,7 @@ fn is_readable(nodes: &[&Inventory], at: usize, term: u64) -> bool {
     runs.any(|run| (run.first, run.term) == (at as u64 + 1, term))
 }
 
-/// The longest start of each branch of which all entries are readable.
+/// The longest readable prefix of each branch.
 fn readable_logs(nodes: &[&Inventory]) -> [&'static [u64]; 3] {
     BRANCHES.each_ref().map(|log| {
         let readable = (0..log.len()).take_while(|at| is_readable(nodes, *at, log[*at]));
@@ -77,10 +77,11 @@ fn may_be_committed(nodes: &[&Inventory], log: &[u64]) -> bool {
 #[ignore = "slow; use cargo xtask test"]
 fn three_nodes_with_four_entries_recover_whatever_can_be_recovered() {
     // An entry that a node never had looks like one that it cannot read.
-    let states = BRANCHES
+    let states: Vec<_> = BRANCHES
         .iter()
-        .flat_map(|log| (0..16).map(|readable| inventory(log, readable)));
-    let (states, mut lengths): (Vec<_>, _) = (states.collect(), [0; 5]);
+        .flat_map(|log| (0..16).map(|readable| inventory(log, readable)))
+        .collect();
+    let mut lengths = [0; 5];
     for a in 0..states.len() {
         for b in a..states.len() {
             for c in b..states.len() {

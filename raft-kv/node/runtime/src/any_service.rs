@@ -1,7 +1,7 @@
-//! The service for the state machine of any program. Clients can only send it commands.
+//! `AnyService`: the service for an arbitrary state machine. Clients can only send it commands.
 //!
-//! It has no users of its own. It is open to its own nodes, and to everyone without TLS. With TLS,
-//! only `admin` may use it.
+//! The service defines no users. It accepts the cluster's own nodes, and every client without TLS.
+//! With TLS, the only accepted user is `admin`.
 
 use std::convert::Infallible;
 use std::fmt;
@@ -37,7 +37,7 @@ impl<T> fmt::Debug for AnyService<T> {
 }
 
 impl AnyService {
-    /// A state machine in memory as the application of a node, without HTTP.
+    /// Creates an application from an in-memory state machine, without an HTTP server.
     pub fn application(machine: AnyMachine) -> Application<Self> {
         let validator = machine.validator();
         let build = Some(machine.build());
@@ -62,8 +62,8 @@ where
         Application {
             service,
             backend,
-            // A replay changes the files of a database, so a refusal would come too late. All builds
-            // count as one, and a difference raises the alarm.
+            // A replay changes the files of a database, so rejecting the start would come too late.
+            // All builds therefore count as the same, and a changed output raises the alarm.
             build: Some(Build::default()),
             open_files: 0,
             http: None,
@@ -72,8 +72,8 @@ where
     }
 }
 
-/// Rules that never change. Connections check commands with the validator, because only the node
-/// loop has the state machine.
+/// The admission rules of [`AnyService`], which never change. Connections check commands with the
+/// validator, because only the node loop has the state machine.
 #[derive(Clone)]
 pub struct AnyRules(Validator);
 
@@ -103,7 +103,7 @@ impl Admit for AnyRules {
     const HAS_USERS: bool = false;
 
     fn authenticate(&self, caller: &Caller) -> Authentication {
-        // Nobody has issued any tokens.
+        // This service issues no tokens, so every token is invalid.
         if caller.token.is_some() {
             Authentication::Rejected
         } else if caller.is_node || caller.user.is_empty() || caller.user == ADMIN {
@@ -156,7 +156,7 @@ where
     }
 
     fn authorize(_: &T::Backend, _: &Caller, _: Right) -> Result<(), RequestError> {
-        // The rights never change, so those that admission has checked are in force.
+        // Permissions never change, so the check at admission still holds.
         Ok(())
     }
 

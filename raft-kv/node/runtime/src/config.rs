@@ -1,4 +1,4 @@
-//! The settings of a node.
+//! `NodeConfig`: the settings of a node, and their validation.
 
 use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -19,7 +19,7 @@ use crate::port::custom::CustomTransport;
 /// session and the user.
 pub const COMMAND_BYTES_MAX: usize = 2 << 20;
 
-/// Limit on the bytes of entries in one append request, which contains at least one entry in any
+/// Limit on the bytes of entries in one `AppendEntries`, which contains at least one entry in any
 /// case. The wire format allows 4 MiB (see `ENTRIES_MAX` of the replica).
 const BATCH_BYTES_MAX: usize = 1 << 20;
 const _: () = assert!(BATCH_BYTES_MAX <= 4 << 20);
@@ -49,7 +49,8 @@ pub struct NodeConfig {
     /// each other without a quorum.
     pub cluster: BTreeMap<u64, String>,
     /// Address at which the other nodes reach this one, as `host:port`. The default is `listen`.
-    /// They name it in their advice if the node does not answer at its address in the membership.
+    /// Their hints suggest this address if the node does not respond at its address in the
+    /// membership.
     pub advertise: Option<String>,
     /// Additional host names that the node accepts in HTTP requests. To prevent DNS rebinding, it
     /// otherwise accepts only IP addresses, `localhost`, the host names of members, and the names
@@ -85,10 +86,10 @@ pub struct NodeConfig {
     /// nodes. It has the same range as [`replace_after`](Self::replace_after). By default, an
     /// operator has to add the node again.
     pub readmit_after: Option<Duration>,
-    /// The minimum interval between comparisons of the members' full states, which detect replica
-    /// divergence. The leader's setting applies. The interval is longer for a large state: 8 s for
-    /// each MiB, up to a day. Default 1 minute. Command outputs and the state of the key-value
-    /// store are compared continuously.
+    /// The minimum interval between divergence checks, which compare the members' full states. The
+    /// leader's setting applies. The interval is longer for a large state: 8 s for each MiB, up to
+    /// a day. Default 1 minute. Command outputs and the state of the key-value store are compared
+    /// continuously.
     pub compare_interval: Duration,
     /// Addresses at which this node dials members, whatever the membership and `cluster` say, for
     /// example through a proxy. Clients are not told about them.
@@ -160,7 +161,7 @@ pub enum NodeConfigError {
     /// A duration is out of range, or not a multiple of the 10 ms tick.
     #[error("`{field}` is {given:?}; it must be a multiple of 10ms, at least 10ms and at most 1h")]
     Time {
-        /// The name of the field.
+        /// The name of the invalid field of [`NodeConfig`].
         field: &'static str,
         /// The invalid duration.
         given: Duration,
@@ -190,7 +191,7 @@ pub enum NodeConfigError {
     /// [`NodeConfig::readmit_after`] is out of range.
     #[error("`readmit_after` is {0:?}; it must be at least 1s and at most 24h")]
     ReadmitAfter(Duration),
-    /// The size of the log files is invalid.
+    /// The segment size of the write-ahead log is invalid.
     #[error("`segment_bytes`: {0}")]
     Segments(raft_log::OptionsError),
     /// Other machines can reach the listen address, but neither `tls_dir` nor `insecure` is set.
@@ -229,9 +230,9 @@ pub enum NodeConfigError {
     /// An address is invalid.
     #[error("`{field}`: {error}")]
     Address {
-        /// The name of the field.
+        /// The name of the invalid field of [`NodeConfig`].
         field: &'static str,
-        /// The problem.
+        /// Why the address is invalid.
         error: AddressError,
     },
 }
@@ -270,13 +271,14 @@ impl NodeConfig {
         data_dir: impl Into<PathBuf>,
         cluster: impl IntoIterator<Item = (u64, impl Into<String>)>,
     ) -> Self {
-        let cluster = cluster.into_iter();
-        let cluster: BTreeMap<u64, String> =
-            cluster.map(|(id, address)| (id, address.into())).collect();
+        let cluster: BTreeMap<u64, String> = cluster
+            .into_iter()
+            .map(|(id, address)| (id, address.into()))
+            .collect();
 
         Self {
             id,
-            // Empty if the list lacks `id`. `validate` reports that.
+            // `listen` is empty if `cluster` lacks `id`, which `validate` reports.
             listen: cluster.get(&id).cloned().unwrap_or_default(),
             data_dir: data_dir.into(),
             cluster,
@@ -305,7 +307,7 @@ impl NodeConfig {
         }
     }
 
-    /// Whether connections can prove who is at the other side.
+    /// Whether connections can authenticate the remote side, through TLS or a custom transport.
     pub(crate) fn authenticates(&self) -> bool {
         self.tls_dir.is_some() || self.transport.is_some()
     }
@@ -317,7 +319,7 @@ impl NodeConfig {
             .unwrap_or(self.election_timeout.saturating_mul(5))
     }
 
-    /// The settings of the core. `seed` is for its random election timeouts.
+    /// Builds the `raft-core` configuration. `seed` randomizes the election timeouts.
     pub(crate) fn core(&self, seed: u64) -> Result<Config, NodeConfigError> {
         let election_timeout_ticks = ticks("election_timeout", self.election_timeout)?;
         let heartbeat_ticks = ticks("heartbeat", self.heartbeat)?;
@@ -330,7 +332,8 @@ impl NodeConfig {
             Some(Duration::ZERO) => Some(0),
             Some(timeout) => Some(ticks("survey_timeout", timeout)?),
         };
-        // If all disks are slow, a longer election timeout makes the cluster work.
+        // The stall limit grows with the election timeout, so a longer election timeout keeps a
+        // cluster with slow disks available.
         config.disk_stall_ticks = config.disk_stall_ticks.max(3 * election_timeout_ticks);
         config.command_bytes_max = COMMAND_BYTES_MAX;
         config.batch_bytes_max = BATCH_BYTES_MAX;
@@ -339,8 +342,7 @@ impl NodeConfig {
         let mut policy = SnapshotPolicy::default();
         policy.entries_max = self.snapshot_every;
         policy.bytes_max = self.snapshot_bytes;
-        // A follower that was away for a short time continues from the log, and needs no
-        // snapshot.
+        // Retained entries let a briefly disconnected follower catch up without a snapshot.
         policy.retained_entries = self.snapshot_tail;
         policy.retained_bytes = self.snapshot_bytes / 4;
         config.snapshots = Some(policy);
@@ -359,7 +361,7 @@ impl NodeConfig {
     /// It opens neither the port nor the data directory.
     ///
     /// # Errors
-    /// The first problem that a start would report.
+    /// Returns the first error that starting the node would report.
     pub async fn check(&self) -> Result<(), NodeConfigError> {
         check_settings(self, &[]).await.map(drop)
     }
@@ -367,7 +369,7 @@ impl NodeConfig {
     /// Checks all settings without using the disk or the network.
     ///
     /// # Errors
-    /// The first invalid setting.
+    /// Returns an error for the first invalid setting.
     pub fn validate(&self) -> Result<(), NodeConfigError> {
         if self.id == 0 {
             return Err(NodeConfigError::BadId);
@@ -377,8 +379,10 @@ impl NodeConfig {
         }
 
         let cluster = self.cluster.values().map(|address| ("cluster", address));
-        let dialed = self.dial_override.values();
-        let dialed = dialed.map(|address| ("dial_override", address));
+        let dialed = self
+            .dial_override
+            .values()
+            .map(|address| ("dial_override", address));
         let advertise = self.advertise.iter().map(|address| ("advertise", address));
         let addresses = cluster.chain(dialed).chain(advertise);
         for (field, address) in addresses.chain([("listen", &self.listen)]) {
@@ -415,20 +419,21 @@ impl NodeConfig {
 
         let mut options = raft_log::Options::default();
         options.segment_bytes = self.segment_bytes;
-        // As when the log is opened, but before anything is created on the disk.
+        // Opening the log validates these options too, but only after files have been created.
         options.validate()?;
         self.core(0).map(drop)
     }
 
-    /// Whether a node with an empty data directory waits to be added. With `readmit_after`, an
-    /// orchestrator starts the nodes, and a node that `cluster` does not list is a new replica.
+    /// Whether a node with an empty data directory joins a cluster instead of bootstrapping one.
+    /// With `readmit_after`, an orchestrator starts the nodes, and a node that `cluster` does not
+    /// list is a new replica.
     pub(crate) fn joins(&self) -> bool {
         let is_unlisted = !self.cluster.is_empty() && !self.cluster.contains_key(&self.id);
         self.join || (self.readmit_after.is_some() && is_unlisted)
     }
 }
 
-/// The initial members, with their ids as [`NodeId`].
+/// Returns the addresses of the initial members, keyed by [`NodeId`].
 pub fn initial_members_of(config: &NodeConfig) -> NodeAddresses {
     config
         .cluster
@@ -437,7 +442,7 @@ pub fn initial_members_of(config: &NodeConfig) -> NodeAddresses {
         .collect()
 }
 
-/// Checks the form of an address, for TCP or else for a tunnel. The host may not exist.
+/// Checks the syntax of a TCP or tunnel address, without resolving the host.
 pub(crate) fn check_address(address: &str, uses_tcp: bool) -> Result<(), AddressError> {
     let (is_valid, form) = if uses_tcp {
         (is_host_and_port(address), "HOST:PORT")
@@ -471,7 +476,7 @@ fn is_host_name(host: &str) -> bool {
 fn ticks(field: &'static str, given: Duration) -> Result<u32, NodeConfigError> {
     let error = NodeConfigError::Time { field, given };
     let millis = given.as_millis();
-    // The core counts whole ticks.
+    // `raft-core` measures time in whole ticks.
     if !millis.is_multiple_of(TICK.as_millis()) || millis == 0 || given > Duration::from_secs(3600)
     {
         return Err(error);
@@ -479,10 +484,10 @@ fn ticks(field: &'static str, given: Duration) -> Result<u32, NodeConfigError> {
     u32::try_from(millis / TICK.as_millis()).map_err(|_| error)
 }
 
-/// The address at which this process reaches its own listener.
+/// Returns the address at which this process can connect to its own listener.
 pub fn reachable(mut address: SocketAddr) -> SocketAddr {
-    // `0.0.0.0` and `::` mean all addresses. Nothing can connect to them. Both include IPv4, and
-    // `::1` may be turned off.
+    // The wildcards `0.0.0.0` and `::` cannot be dialed. Use the IPv4 loopback address, because
+    // both wildcards include it, and `::1` may be disabled.
     if address.ip().is_unspecified() {
         address.set_ip(Ipv4Addr::LOCALHOST.into());
     }

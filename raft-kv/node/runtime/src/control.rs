@@ -1,4 +1,4 @@
-//! Controls a running node and its cluster, whatever state it replicates.
+//! `NodeControl`: the administrative API of a running node, independent of its state machine.
 
 use std::fmt;
 use std::net::SocketAddr;
@@ -32,7 +32,7 @@ pub struct NodeControl<P: Protocol = Opaque> {
     pub(crate) timeout: Duration,
 }
 
-/// What all handles of a node share. The node stops when it is dropped.
+/// The state that all handles of a node share. Dropping it stops the node.
 pub(crate) struct Shared<P: Protocol> {
     pub(crate) lifecycle: Lifecycle,
     pub(crate) monitor: SendRequest,
@@ -112,7 +112,7 @@ impl<P: Protocol> NodeControl<P> {
         self.node.lifecycle.ended().await
     }
 
-    /// Why the node has stopped, if it has.
+    /// Returns the reason why the node has stopped, or `None` while it runs.
     #[must_use]
     pub fn exit(&self) -> Option<Exit> {
         self.node.lifecycle.exit()
@@ -137,15 +137,15 @@ impl<P: Protocol> NodeControl<P> {
         self.node.local_addr
     }
 
-    /// Looks for new certificates in [`tls_dir`](crate::NodeConfig::tls_dir) now. The node also
-    /// does it every ten seconds.
+    /// Reloads the certificates in [`tls_dir`](crate::NodeConfig::tls_dir) if they have changed.
+    /// The node also checks for changes every ten seconds.
     pub async fn reload_certificates(&self) {
         self.node.security.reload().await;
     }
 
     /// Reports that your application cannot write one of its own files, such as an audit log. For
-    /// 15 s, the status shows `why`, and `/health` fails. The metrics count a failure of the task
-    /// `files`.
+    /// 15 s, the status shows `reason`, and `/health` fails. The metrics count a failure of the
+    /// task `files`.
     pub fn report_file_failure(&self, why: String) {
         self.node.files.report_failure(why);
     }
@@ -184,20 +184,23 @@ impl<P: Protocol> NodeControl<P> {
 
 /// Cluster administration. `raft-cli` offers the same operations.
 impl<P: Protocol> NodeControl<P> {
-    /// The status of this node.
+    /// Returns the status of this node.
     ///
     /// # Errors
     /// See [`NodeError`].
     pub async fn status(&self) -> Result<NodeInfo<NodeId>, NodeError<P::Error>> {
-        let status = self.client().status(&self.node.address).await;
-        let status = status.map_err(|why| self.not_applied(&why))?;
+        let status = self
+            .client()
+            .status(&self.node.address)
+            .await
+            .map_err(|why| self.not_applied(&why))?;
         Ok(node_info(&status))
     }
 
     /// Returns the status of every member that responds.
     ///
     /// # Errors
-    /// The node has stopped.
+    /// Fails if the node has stopped.
     pub async fn overview(&self) -> Result<ClusterInfo<NodeId>, NodeError<P::Error>> {
         let overview = self.client().overview().await;
         match self.exit() {
@@ -245,7 +248,8 @@ impl<P: Protocol> NodeControl<P> {
     /// Changes the address of a member, like `etcdctl member update`. The member must already
     /// respond at the new address. Returns all members.
     ///
-    /// Call this on another node, because the others do not listen to a node that has moved.
+    /// Call this method on another node than the moved one, because the members ignore a node at an
+    /// unknown address.
     ///
     /// # Errors
     /// See [`NodeError`].
@@ -290,11 +294,13 @@ impl<P: Protocol> NodeControl<P> {
     /// # Errors
     /// See [`NodeError`].
     pub async fn check_files(&self, start: bool) -> Result<Option<FileCheck>, NodeError<P::Error>> {
-        let check = self.client().check_files(&self.node.address, start).await;
-        check.map_err(|why| self.not_applied(&why))
+        self.client()
+            .check_files(&self.node.address, start)
+            .await
+            .map_err(|why| self.not_applied(&why))
     }
 
-    /// Waits for the outcome of an operator's request.
+    /// Runs an administrative request as an in-flight command. Rejects it if the node is stopping.
     async fn admin<T>(
         &self,
         request: impl Future<Output = Result<T, AdminError<P::Error>>>,
@@ -313,8 +319,11 @@ impl<P: Protocol> NodeControl<P> {
     /// another member's. The node keeps running. Returns `None` if the node stops without having
     /// detected divergence.
     pub async fn diverged(&self) -> Option<Divergence> {
-        let mut view = self.watch_cluster();
-        let view = view.wait_for(|view| view.divergence.is_some()).await.ok()?;
+        let mut views = self.watch_cluster();
+        let view = views
+            .wait_for(|view| view.divergence.is_some())
+            .await
+            .ok()?;
         view.divergence.clone()
     }
 
@@ -329,7 +338,7 @@ impl<P: Protocol> NodeControl<P> {
             .map(with_ids)
     }
 
-    /// Runs a request that changes nothing, at most until the node ends.
+    /// Runs a read-only request, and cancels it if the node stops.
     pub(crate) async fn query<T, E: fmt::Display>(
         &self,
         request: impl Future<Output = Result<T, E>>,
@@ -341,15 +350,16 @@ impl<P: Protocol> NodeControl<P> {
         }
     }
 
-    /// The error for a command that is not sent, because the node stops.
+    /// Returns the error for a command that is not sent because the node is stopping.
     pub(crate) async fn refuse_command(&self) -> NodeError<P::Error> {
         let refusal = NodeError::NotApplied("the node is stopping".into());
         self.fail_command(refusal).await
     }
 
-    /// The error for a command. If the node has ended, that is the reason, and the outcome stays.
+    /// Finalizes the error of a failed command. If the node has stopped, its exit reason replaces
+    /// the message, and the variant stays.
     pub(crate) async fn fail_command(&self, mut error: NodeError<P::Error>) -> NodeError<P::Error> {
-        // A caller that tries again in a loop must not keep the other tasks from running.
+        // Yield, so that a caller that retries in a loop does not starve the other tasks.
         yield_now().await;
 
         if let NodeError::NotApplied(why) | NodeError::Unknown(why) = &mut error
@@ -360,10 +370,11 @@ impl<P: Protocol> NodeControl<P> {
         error
     }
 
-    /// The error for a request that changes nothing.
+    /// Returns the error for a failed read-only request: `Stopped` if the node has stopped, or else
+    /// `NotApplied`.
     pub(crate) fn not_applied(&self, why: &dyn fmt::Display) -> NodeError<P::Error> {
-        let why = NodeError::NotApplied(why.to_string());
-        self.exit().map_or(why, NodeError::Stopped)
+        let error = NodeError::NotApplied(why.to_string());
+        self.exit().map_or(error, NodeError::Stopped)
     }
 
     pub(crate) fn client(&self) -> Client<P> {
@@ -371,7 +382,7 @@ impl<P: Protocol> NodeControl<P> {
     }
 }
 
-/// An error that leaves `main` is printed with `{:?}`, and people need its message.
+/// Prints the error's message, because an error returned from `main` is shown with `{:?}`.
 impl<E: AppError> fmt::Debug for NodeError<E> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         fmt::Display::fmt(self, f)

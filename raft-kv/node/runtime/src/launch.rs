@@ -42,6 +42,7 @@ use crate::port::http::{HttpPort, ServeHttp};
 use crate::port::listen::{ListenAddresses, Source, listen_addresses};
 use crate::port::network::network_with;
 use crate::port::security::NodeSecurity;
+use crate::retirement::send_notices;
 use crate::service::{ReplicaOf, Service};
 use crate::threads::DiskThreads;
 use crate::threads::handshakes;
@@ -50,28 +51,31 @@ use crate::threads::processor_wait::ProcessorMonitor;
 use crate::threads::runtime::RuntimeThread;
 use crate::{random, retirement};
 
-/// Limit on the HTTP connections that wait to be served.
+/// Limit on the accepted HTTP connections that are queued for the HTTP server.
 const HTTP_WAITING_MAX: usize = 16;
 
-/// The file in the data directory that exists while the node knows that it was removed.
+/// The name of the marker file that records this node's removal from the cluster.
 const REMOVED_FILE: &str = "removed";
 
-/// What a node runs.
+/// The application that a node runs: its service, its backend and an optional HTTP server.
 pub struct Application<S: Service> {
     pub service: S,
-    /// It must not have applied anything, because the node applies the whole log to it.
+    /// The state machine's backend. It must not have applied any entry, because the node replays
+    /// the whole log into it.
     pub backend: S::Backend,
-    /// The code that computes the outputs. With it, each start checks its replay of the log.
+    /// Identifies the build of the code that computes command outputs. If set, each start verifies
+    /// its replay of the log against the recorded outputs.
     pub build: Option<Build>,
-    /// The most files that the backend keeps open. Connections leave them to it.
+    /// The maximum number of files that the backend keeps open. These descriptors are not available
+    /// for connections.
     pub open_files: u64,
-    /// Without it, the node refuses HTTP connections.
+    /// Starts the HTTP server. If `None`, the node refuses HTTP connections.
     pub http: Option<ServeHttp<S>>,
-    /// Whether that server speaks HTTP/2 too. With TLS, the node has to offer it.
+    /// Whether the HTTP server also supports HTTP/2, which the node then offers in TLS handshakes.
     pub http2: bool,
 }
 
-/// A node that runs.
+/// The channels and shared state of a node that has just been launched.
 pub(crate) struct Running<S: Service> {
     pub inbox: Inbox<S>,
     pub liveness: Arc<Liveness>,
@@ -82,7 +86,7 @@ pub(crate) struct Running<S: Service> {
     pub applied: watch::Sender<Index>,
     /// See [`HttpPort::draining`].
     pub draining: watch::Sender<bool>,
-    /// Ends with the node, after the last responses are sent.
+    /// The task that returns the node's exit reason, after the last responses are sent.
     pub exit: JoinHandle<Exit>,
 }
 
@@ -147,7 +151,7 @@ pub(crate) async fn launch<S: Service>(
     )
 }
 
-/// Makes all checks that need neither the port nor the data directory. Returns the certificates,
+/// Validates the settings without opening the port or the data directory. Returns the TLS state,
 /// and the addresses on which the node may listen.
 pub(crate) async fn check_settings(
     config: &NodeConfig,
@@ -189,8 +193,9 @@ async fn load<S: Service>(
     })
 }
 
-/// Refuses a new build that would change the results of old commands. No other node has heard of
-/// this build yet, so the cluster version cannot rise, and the previous build can return.
+/// Replays the log after an upgrade, and rejects a build that changes the outputs of old commands.
+/// No peer knows of this build yet, so the cluster version cannot be upgraded, and a downgrade is
+/// still possible.
 async fn check_replay<S: Service>(
     config: &NodeConfig,
     mut loaded: Loaded<S>,
@@ -211,7 +216,7 @@ async fn check_replay<S: Service>(
         .map_err(|error| StartError::Thread(io::Error::other(error)))?
 }
 
-/// What a node needs to open its port.
+/// The settings with which a node opens its port.
 struct Endpoint<S: Service> {
     source: Source,
     network: raft_net_tcp::NetworkConfig,
@@ -219,10 +224,10 @@ struct Endpoint<S: Service> {
     http: Option<ServeHttp<S>>,
 }
 
-/// A port that listens, but whose connections nobody takes yet.
+/// A port that is bound, but does not serve its connections yet.
 struct Listening<S: Service> {
     listener: Listener,
-    /// The server for HTTP and its connections, until it is started.
+    /// The HTTP server and its queue of connections. `None` once the server is started.
     http: Option<(ServeHttp<S>, mpsc::Receiver<Secured>)>,
     dialer: Dialer,
     security: Arc<NodeSecurity>,
@@ -230,7 +235,7 @@ struct Listening<S: Service> {
 }
 
 impl<S: Service> Endpoint<S> {
-    /// Starts to listen.
+    /// Binds the port, and creates the dialer for outgoing connections.
     fn listen(
         self,
         config: &NodeConfig,
@@ -238,15 +243,19 @@ impl<S: Service> Endpoint<S> {
         clients: &Arc<Clients<S>>,
         policy: HandshakePolicy,
     ) -> Result<Listening<S>, StartError> {
-        // The first client may be a removed node.
+        // Set the members before listening, because the first connection may be from a removed
+        // node.
         if let Some(raft) = replica.raft() {
             self.security
                 .set_members(replica.identity().member, raft.membership());
         }
 
-        // The code and the streams of the program stay in its runtime.
-        let handshakes = config.transport.is_none().then(handshakes::thread);
-        let handshakes = handshakes.transpose().map_err(StartError::Thread)?;
+        // A custom transport gets no handshake thread: its code and its streams must stay in the
+        // application's runtime.
+        let handshakes = match config.transport {
+            Some(_) => None,
+            None => Some(handshakes::thread().map_err(StartError::Thread)?),
+        };
         let runtime = handshakes.as_ref().map(|thread| thread.runtime.clone());
         let transport = self.security.transport.clone();
         let dialer = Dialer {
@@ -258,7 +267,7 @@ impl<S: Service> Endpoint<S> {
         };
         let _ = clients.dialer.set(dialer.clone());
 
-        // A node has one port, so the listener passes the connections of HTTP on.
+        // A node has only one port, so the listener forwards HTTP connections to the HTTP server.
         let (to_http, connections) = mpsc::channel(HTTP_WAITING_MAX);
         let to_http = self.http.is_some().then_some(to_http);
         Ok(Listening {
@@ -272,7 +281,7 @@ impl<S: Service> Endpoint<S> {
 }
 
 impl<S: Service> Listening<S> {
-    /// Starts the server for HTTP, if there is one. The returned channel closes when it has ended.
+    /// Starts the HTTP server, if there is one. The returned channel closes when the server stops.
     fn serve_http(
         &mut self,
         config: &NodeConfig,
@@ -298,7 +307,7 @@ impl<S: Service> Listening<S> {
         }))
     }
 
-    /// Begins to take connections. Returns the port, and what opens connections to other nodes.
+    /// Starts accepting connections. Returns the port, and the dialer for connections to peers.
     fn accept(
         self,
         http_ended: Option<oneshot::Receiver<Infallible>>,
@@ -336,8 +345,8 @@ fn run<S: Service>(
 
     let processor = ProcessorMonitor::start().map_err(StartError::Thread)?;
     let predecessors = retirement::predecessors(config, &endpoint.security);
-    let policy = handshake_policy(&replica, &clients, is_restored);
-    let policy = policy.with_predecessors(predecessors.clusters.clone());
+    let policy = handshake_policy(&replica, &clients, is_restored)
+        .with_predecessors(predecessors.clusters.clone());
     let mut listening = endpoint.listen(config, &replica, &clients, policy)?;
     let local_addr = listening.listener.local_addr();
     if !is_local(config, local_addr) {
@@ -346,8 +355,8 @@ fn run<S: Service>(
 
     let (inbox, arrivals) = inbox();
     let dir = &config.data_dir;
-    let threads = DiskThreads::spawn(dir, &files, directory.log, directory.data, &inbox.local);
-    let threads = threads.map_err(StartError::Thread)?;
+    let threads = DiskThreads::spawn(dir, &files, directory.log, directory.data, &inbox.local)
+        .map_err(StartError::Thread)?;
 
     let liveness = Arc::new(Liveness::new());
     let publisher = Publisher::default();
@@ -366,7 +375,7 @@ fn run<S: Service>(
     let (peers, address_writer) = peers(config, &replica, dialer.clone(), &files, &inbox);
     let parts = Parts {
         advisor: config.advisor,
-        notices: retirement::send_notices(&predecessors, config, &dialer, &port.security),
+        notices: send_notices(&predecessors, config, &dialer, &port.security),
         port,
         handshake: dialer.handshake,
         peers,
@@ -401,7 +410,7 @@ fn run<S: Service>(
     })
 }
 
-/// Waits until the node loop has ended.
+/// Waits for the node loop's task, and converts a panic or a cancellation into an exit reason.
 async fn wait_for_end(node: JoinHandle<Exit>) -> Exit {
     node.await
         .unwrap_or_else(|error| match error.try_into_panic() {
@@ -410,7 +419,8 @@ async fn wait_for_end(node: JoinHandle<Exit>) -> Exit {
         })
 }
 
-/// Tells the replica if it knew of its removal before this start. Returns the file that says so.
+/// Opens the marker file that records this node's removal, and informs the replica if the file
+/// exists.
 fn recall_removal<S: Service>(config: &NodeConfig, replica: &mut ReplicaOf<S>) -> Arc<MarkerFile> {
     let removed = MarkerFile::open(&config.data_dir, REMOVED_FILE);
     if removed.is_set() {
@@ -434,7 +444,7 @@ fn replica_config(
     }
 }
 
-/// The handshake policy of a node.
+/// Creates the policy that decides which peers and clients may complete a handshake.
 fn handshake_policy<S: Service>(
     replica: &ReplicaOf<S>,
     clients: &Arc<Clients<S>>,
@@ -445,17 +455,19 @@ fn handshake_policy<S: Service>(
         policy = policy.with_restored_store();
     }
 
-    // Handshakes may go on for longer than the clients.
-    let starting = Arc::downgrade(clients);
+    // The policy holds weak references, because a handshake may outlive `Clients`.
+    let weak_clients = Arc::downgrade(clients);
     let policy = policy.with_catch_up(Box::new(move || {
-        let clients = starting.upgrade();
-        clients.is_none_or(|clients| clients.may_lack_users())
+        weak_clients
+            .upgrade()
+            .is_none_or(|clients| clients.may_lack_users())
     }));
 
-    let clients = Arc::downgrade(clients);
+    let weak_clients = Arc::downgrade(clients);
     policy.with_clients(Box::new(move |caller| {
-        let clients = clients.upgrade();
-        clients.is_some_and(|clients| clients.admits(caller))
+        weak_clients
+            .upgrade()
+            .is_some_and(|clients| clients.admits(caller))
     }))
 }
 
@@ -466,7 +478,7 @@ async fn open_directory<T: BackendFiles>(
     files: WatchedFiles,
     mut backend: T::Backend,
 ) -> Result<(Directory<T, WatchedFiles>, Option<LoadedState>, T::Backend), StartError> {
-    // Check this before anything is created on the disk.
+    // Reject a missing cluster setting before anything is created on the disk.
     let nowhere = config.cluster.is_empty() && !config.join;
     if nowhere && raft_node_disk::is_new(&config.data_dir)? {
         return Err(NodeConfigError::NoCluster.into());
@@ -481,9 +493,9 @@ async fn open_directory<T: BackendFiles>(
             raft_node_disk::open::<T>(&files, &dir, id, segment_bytes, &mut backend)?;
         Ok::<_, DirectoryError>((directory, loaded, backend))
     });
-    let opened = opened.await;
-    let (directory, loaded, backend) =
-        opened.map_err(|error| StartError::Thread(io::Error::other(error)))??;
+    let (directory, loaded, backend) = opened
+        .await
+        .map_err(|error| StartError::Thread(io::Error::other(error)))??;
 
     match &loaded {
         Some(loaded) => check_initial_members(config, &loaded.initial_members)?,
@@ -496,8 +508,9 @@ async fn open_directory<T: BackendFiles>(
     Ok((directory, loaded, backend))
 }
 
-/// Whether only programs on this machine can reach the node at its address in `cluster`. Such a
-/// cluster is for tests and development, or belongs to one program, and should start at once.
+/// Whether only processes on this machine can reach the node at its address in `cluster`. Such a
+/// cluster is for tests and development, or belongs to one application, and should bootstrap
+/// immediately.
 fn is_local(config: &NodeConfig, listens_on: SocketAddr) -> bool {
     let is_loopback = match config.transport {
         Some(_) => config.listen.starts_with("in-process/"),
@@ -508,7 +521,7 @@ fn is_local(config: &NodeConfig, listens_on: SocketAddr) -> bool {
         && config.cluster.get(&config.id) == Some(&config.listen)
 }
 
-/// How a node with a new data directory gets its cluster.
+/// Decides whether a node with a new data directory restores, joins or bootstraps a cluster.
 fn origin(loaded: Option<LoadedState>, config: &NodeConfig) -> Origin {
     match loaded {
         Some(LoadedState {
@@ -523,8 +536,8 @@ fn origin(loaded: Option<LoadedState>, config: &NodeConfig) -> Origin {
     }
 }
 
-/// Checks the settings of a node whose data directory was restored. The directory names the initial
-/// members, and a different list means that it was meant for another cluster.
+/// Checks that `cluster` matches the initial members in a restored data directory. A different list
+/// means that the directory was meant for another cluster.
 fn check_initial_members(
     config: &NodeConfig,
     initial_members: &NodeAddresses,
@@ -574,10 +587,11 @@ fn log_list_differences(config: &NodeConfig, members: &NodeAddresses, moved: &No
 
 /// Formats addresses like `--cluster`.
 fn format_addresses(initial_members: &NodeAddresses) -> String {
-    let each = initial_members
+    initial_members
         .iter()
-        .map(|(node, address)| format!("{}={address}", node.0));
-    each.collect::<Vec<_>>().join(",")
+        .map(|(node, address)| format!("{}={address}", node.0))
+        .collect::<Vec<_>>()
+        .join(",")
 }
 
 /// Creates the connections to the other nodes, and the task that saves their addresses.
@@ -603,7 +617,7 @@ fn peers<S: Service>(
     log_list_differences(config, &current, &book.replacements(&current));
     let writer = tokio::spawn(book.keep_saved(saved, files.clone(), config.data_dir.clone()));
 
-    // Pauses between attempts differ from node to node, so that nodes do not retry in step.
+    // The seed gives each node a different backoff, so that nodes do not reconnect in lockstep.
     let Identity { member, boot, .. } = replica.identity();
     let seed = member.incarnation.0 ^ boot.0;
     let readmits = config.readmit_after.is_some();
@@ -622,7 +636,7 @@ pub enum StartError {
     /// The data directory cannot be used.
     #[error(transparent)]
     Directory(#[from] DirectoryError),
-    /// The content of the data directory does not allow a start.
+    /// The replica cannot start from the content of the data directory.
     #[error(transparent)]
     Replica(#[from] ReplicaError),
     /// The node cannot listen on its address. The message names a field of [`NodeConfig`].
@@ -640,7 +654,7 @@ pub enum StartError {
         file.display()
     )]
     ChangedOutputs {
-        /// Where the outputs began to differ.
+        /// The point in the log at which the outputs began to differ.
         divergence: Divergence,
         /// The file with the hashes of the earlier outputs. Deleting it lets the node start.
         file: PathBuf,
@@ -659,7 +673,7 @@ impl From<BindError> for StartError {
     }
 }
 
-/// What to do if a node cannot listen on its address.
+/// Returns the hint for an error in binding the listen address.
 fn listen_advice(error: &BindError) -> &'static str {
     match error {
         BindError::Io { source, .. } if source.kind() == io::ErrorKind::AddrInUse => {

@@ -1,4 +1,4 @@
-//! Tells a program while its node leads.
+//! `Leadership`: tells an application when its node gains and loses leadership.
 
 use raft_core::Term;
 use tokio::sync::watch;
@@ -20,7 +20,8 @@ pub struct Leadership {
 }
 
 impl Leadership {
-    /// Waits until the node leads. None if it is stopping by then, or has ended.
+    /// Waits until the node is the leader. Returns `None` if it is stopping by then, or has
+    /// stopped.
     pub(crate) async fn wait(
         mut view: watch::Receiver<ClusterView>,
         is_stopping: watch::Receiver<bool>,

@@ -1,17 +1,17 @@
 //! Runs a replica on tokio, and connects it to the disk, to other nodes and to clients.
 //!
-//! This crate is internal, and has no stable API. Programs use `raft-node` or `raft-kv`.
+//! This crate is internal, and has no stable API. Applications use `raft-node` or `raft-kv`.
 //!
-//! [`Handle::start`] starts a node for a [`Service`]. [`AnyService`] is the one for the state
-//! machine of any program.
+//! [`Handle::start`] starts a node for a [`Service`]. [`AnyService`] is the service for an
+//! arbitrary application's state machine.
 //!
 //! - `port` accepts connections, and decides who may connect. An HTTP server can be attached to it
 //!   ([`HttpPort`]).
 //! - `peers` exchanges messages with the other nodes.
 //! - `clients` checks requests, limits them, and sends the responses.
-//! - `node_loop` passes all events to the replica, and carries out its actions.
-//! - `threads` do what the loop must not wait for, above all on the disk.
-//! - [`monitoring`] has what a node reports about itself.
+//! - `node_loop` passes all events to the replica, and executes its actions.
+//! - `threads` run the blocking work, above all disk I/O, outside the node loop.
+//! - [`monitoring`] defines a node's status, health and metrics.
 
 #![allow(missing_docs)]
 
@@ -76,7 +76,7 @@ pub use threads::cached::Cached;
 pub use threads::disk_use::DiskUse;
 pub use threads::runtime::RuntimeThread;
 
-/// A random number. The keys of a `RandomState` come from the operating system.
+/// Returns a random number, seeded by the operating system through the keys of a `RandomState`.
 pub(crate) fn random() -> u64 {
     RandomState::new().build_hasher().finish()
 }

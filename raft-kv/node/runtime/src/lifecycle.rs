@@ -1,7 +1,7 @@
-//! The phases of a node, as its handles see them: it runs, it stops, it has ended.
+//! The lifecycle of a node, as its handles see it: running, stopping, stopped.
 //!
-//! The commands of a handle go through a client, which reaches the leader without the node loop. So
-//! the loop cannot refuse them, or wait for them. This module does both.
+//! A handle sends its commands through a client, which reaches the leader without the node loop. So
+//! during a shutdown, this module rejects new commands and waits for those in flight.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,29 +13,31 @@ use tokio::sync::{RwLock, RwLockReadGuard, watch};
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
-/// How long a node that stops waits for the open commands of its handles, and for the cleanup of
-/// HTTP requests. That is enough for an election.
+/// How long a stopping node waits for the in-flight commands of its handles, and for the cleanup of
+/// HTTP requests. The time is long enough for an election.
 const DRAIN_MAX: Duration = Duration::from_secs(3);
 
-/// What the loop of a node that stops is told, in this order.
+/// The steps of a graceful shutdown, in the order in which the node loop receives them.
 pub(crate) enum StopStep {
-    /// Fail health checks, but go on working: the open commands may need this node as their leader.
+    /// Fail health checks but keep serving, because in-flight commands may need this node as their
+    /// leader.
     Drain,
-    /// Refuse requests, transfer leadership, and end.
+    /// Reject requests, transfer leadership, and exit.
     ShutDown,
 }
 
-/// Dropping this stops the node.
+/// Tracks a node's in-flight commands, its stop signal and its exit reason. Dropping it stops the
+/// node.
 pub(crate) struct Lifecycle {
     is_stopping: watch::Sender<bool>,
-    /// Each open command holds a read lock.
+    /// Each in-flight command holds a read lock, so taking the write lock waits for all of them.
     commands: Arc<RwLock<()>>,
-    /// None until the end.
+    /// The node's exit reason. `None` while the node runs.
     exit: watch::Receiver<Option<Exit>>,
 }
 
 impl Lifecycle {
-    /// Supervises the task of a node.
+    /// Spawns a task that drives the node's graceful shutdown, and publishes its exit reason.
     pub(crate) fn supervise<P: Protocol>(
         mut node: JoinHandle<Exit>,
         tell_loop: impl Fn(StopStep) + Send + 'static,
@@ -58,7 +60,8 @@ impl Lifecycle {
                 () = stopped => node.await,
             };
 
-            // In one step: nothing is sent after the end, and an aborted request finds the reason.
+            // Abort the client and publish the exit reason atomically, so that nothing is sent
+            // after the exit, and an aborted request finds the reason.
             ended.send_modify(|exit| {
                 client.abort();
                 *exit = Some(result.unwrap_or(Exit::RuntimeEnded));
@@ -72,9 +75,10 @@ impl Lifecycle {
         }
     }
 
-    /// Registers a command as open, until the guard is dropped. None if the node stops.
+    /// Registers a command as in flight until the guard is dropped. Returns `None` if the node is
+    /// stopping.
     pub(crate) fn begin_command(&self) -> Option<RwLockReadGuard<'_, ()>> {
-        // The lock comes first, so that a stop after the check waits for this command.
+        // Take the lock first, so that a stop that follows the check still waits for this command.
         let open = self.commands.try_read().ok()?;
         if self.is_stopping() {
             return None;
@@ -90,12 +94,12 @@ impl Lifecycle {
         *self.is_stopping.borrow()
     }
 
-    /// Becomes true, or closes, when the node is told to stop.
+    /// Returns a channel that becomes true, or closes, when the node is told to stop.
     pub(crate) fn watch_stop(&self) -> watch::Receiver<bool> {
         self.is_stopping.subscribe()
     }
 
-    /// Why the node has ended, if it has.
+    /// Returns the node's exit reason, or `None` while it runs.
     pub(crate) fn exit(&self) -> Option<Exit> {
         let is_task_gone = self.exit.has_changed().is_err();
         match self.exit.borrow().clone() {
@@ -112,15 +116,15 @@ impl Lifecycle {
     }
 }
 
-/// Waits until the node is told to stop, and then for the open commands and the receivers of
-/// `draining`. Tells the loop of both steps.
+/// Drives a graceful shutdown: waits for the stop signal, and then for the in-flight commands and
+/// the receivers of `draining`. Sends the node loop a [`StopStep`] after each wait.
 async fn stop_loop(
     mut is_stopping: watch::Receiver<bool>,
     commands: Arc<RwLock<()>>,
     draining: watch::Sender<bool>,
     tell_loop: impl Fn(StopStep),
 ) {
-    // The channel closes with the last handle.
+    // Dropping the last handle closes the channel, which also stops the node.
     let _ = is_stopping.wait_for(|is_stopping| *is_stopping).await;
     tell_loop(StopStep::Drain);
     draining.send_replace(true);

@@ -1,14 +1,14 @@
 //! Lets a restored cluster, the *successor*, retire the clusters that it replaces.
 //!
-//! Nodes of different clusters exchange no frames, so the handshake carries the news. Either side
-//! may be the only one that knows an address of the other:
+//! Nodes of different clusters exchange no frames, so the retirement is announced in the handshake.
+//! Either side may be the only one that knows an address of the other:
 //!
-//! - An old node dials a member, and reaches the successor. It gets a [`refusal`].
+//! - An old node dials a member, and reaches the successor. Its connection is refused.
 //! - The successor dials the addresses in the backup, with a [`NOTICE`] in its hello.
 //!
-//! In both cases, the old node believes only the certificate of one of its own members. So a client
-//! cannot retire it. A removed node can only if the old node has missed the removal, or has lost it
-//! in a repair and has no leader.
+//! In both cases, the old node trusts only the certificate of one of its own members. So a client
+//! cannot retire it. A removed node can retire it only if the old node has missed the removal, or
+//! has lost it in a repair and has no leader.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -28,13 +28,14 @@ use crate::peers::{Dialer, Peers};
 use crate::port::handshake::RETIRED;
 use crate::port::security::NodeSecurity;
 
-/// The application data of a hello that retires the cluster that it names.
+/// The payload that marks a handshake's hello as a retirement notice for the cluster that it names.
 const NOTICE: Bytes = Bytes::from_static(b"retire");
 
-/// The pause between two notices to an address. An old node may return at any time.
+/// The interval between retirement notices to one address. An old node may restart at any time.
 const NOTICE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The clusters that this node retires.
+/// Reads the predecessor clusters that this node retires. Returns none if the file is unreadable,
+/// or if connections are not authenticated.
 pub(crate) fn predecessors(config: &NodeConfig, security: &NodeSecurity) -> Predecessors {
     let predecessors = Predecessors::read(&config.data_dir).unwrap_or_else(|error| {
         let file = Predecessors::path(&config.data_dir);
@@ -54,7 +55,8 @@ pub(crate) fn predecessors(config: &NodeConfig, security: &NodeSecurity) -> Pred
     predecessors
 }
 
-/// What the successor tells a node of this cluster. Release 0.1.0 only reports the message.
+/// Returns the refusal with which the successor tells a node of `cluster` that it is retired.
+/// Release 0.1.0 only reports the message.
 pub(crate) fn refusal(cluster: ClusterId) -> Refusal {
     Refusal::Application {
         code: RETIRED,
@@ -69,7 +71,7 @@ pub(crate) fn is_retirement(refusal: &Refusal) -> bool {
     matches!(refusal, Refusal::Application { code: RETIRED, .. })
 }
 
-/// The tasks that send notices. Dropping this ends them.
+/// The tasks that send retirement notices to predecessor clusters. Dropping this aborts them.
 pub(crate) struct Notices {
     tasks: JoinSet<()>,
     /// The addresses at which members of this node's own cluster are connected.
@@ -77,7 +79,8 @@ pub(crate) struct Notices {
 }
 
 impl Notices {
-    /// Spares the members that are connected now, because they would refuse and log each notice.
+    /// Excludes the currently connected members from retirement notices, because they would refuse
+    /// and log each one.
     pub(crate) fn skip_connected(&self, peers: &Peers) {
         if !self.tasks.is_empty() {
             self.connected.send_replace(peers.connected_addresses());
@@ -85,7 +88,7 @@ impl Notices {
     }
 }
 
-/// Sends notices to the nodes of the predecessors, until the result is dropped.
+/// Sends retirement notices to the nodes of the predecessor clusters, until the result is dropped.
 pub(crate) fn send_notices(
     predecessors: &Predecessors,
     config: &NodeConfig,
@@ -98,9 +101,10 @@ pub(crate) fn send_notices(
         let mut local = dialer.handshake.local();
         local.identity.cluster = cluster.0;
         local.application = NOTICE;
-        // As a client, so that it replaces no connection of the old member with this node's id.
-        let dial = Dial::new(dialer.config.clone(), Role::Client, move || local.clone());
-        let dial = dial.transport(dialer.transport.clone());
+        // Dial as a client, so that the notice replaces no connection of the old member with this
+        // node's id.
+        let dial = Dial::new(dialer.config.clone(), Role::Client, move || local.clone())
+            .transport(dialer.transport.clone());
 
         for (node, address) in &predecessors.nodes {
             let route = config.dial_override.get(&node.0).unwrap_or(address);
@@ -118,13 +122,13 @@ pub(crate) fn send_notices(
     Notices { tasks, connected }
 }
 
-/// Sends notices to one address. That may be the address of a member, because the member's machine
-/// may boot from its old disk.
+/// Sends retirement notices to one address. The address may belong to a current member, whose
+/// machine could boot from its old disk.
 struct Notifier {
     me: NodeId,
     dial: Dial,
     address: String,
-    /// Where this node reaches the address.
+    /// The address that is actually dialed: `address`, or its entry in `dial_override`.
     route: String,
     security: Arc<NodeSecurity>,
     connected: watch::Receiver<BTreeSet<String>>,
@@ -141,7 +145,7 @@ impl Notifier {
             let is_own = self.security.member_at(&self.address) == Some(self.me);
             let is_connected = self.connected.borrow().contains(&self.route);
             if !is_own && !is_connected {
-                // Usually, nothing runs there.
+                // Errors are expected, because usually no node listens at the old address.
                 let _ = self.dial.connect(&self.route).await;
             }
             sleep(NOTICE_INTERVAL).await;
@@ -149,14 +153,14 @@ impl Notifier {
     }
 }
 
-/// A notice whose sender has the certificate of a node.
+/// A received retirement notice whose sender has presented a node's certificate.
 pub(crate) struct RetirementNotice {
     pub(crate) cluster: ClusterId,
     pub(crate) by: NodeId,
 }
 
 impl RetirementNotice {
-    /// The notice in the handshake of an accepted connection, if it has an authentic one.
+    /// Extracts an authenticated retirement notice from an accepted connection's handshake.
     pub(crate) fn of(link: &Link) -> Option<Self> {
         let sender = link.hello.identity;
         let certificate = link.security.certificate.as_ref()?;

@@ -10,10 +10,10 @@ use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-/// Work that may wait for the disk.
+/// A job that runs outside the node loop, because it may block on the disk.
 pub type BackgroundJob = Box<dyn FnOnce() + Send>;
 
-/// The clock and the threads of a service. The default uses those of tokio.
+/// Provides a service with a clock, background threads and wake-ups. The default uses tokio.
 #[derive(Clone)]
 pub struct Scheduler {
     started: Instant,
@@ -42,7 +42,7 @@ impl fmt::Debug for Scheduler {
 }
 
 impl Scheduler {
-    /// A scheduler that does only what the owner of `driver` decides.
+    /// Creates a scheduler whose clock, jobs and wake-ups are controlled through `driver`.
     pub fn manual(driver: &ManualDriver) -> Self {
         Self {
             started: Instant::now(),
@@ -65,12 +65,14 @@ impl Scheduler {
     /// Runs a job outside the node loop.
     pub fn spawn(&self, job: impl FnOnce() + Send + 'static) {
         match &self.driver {
-            Driver::Tokio(_) => drop(tokio::task::spawn_blocking(job)),
+            Driver::Tokio(_) => {
+                tokio::task::spawn_blocking(job);
+            }
             Driver::Manual(driver) => driver.state().jobs.push(Box::new(job)),
         }
     }
 
-    /// Asks for a round of the node loop, because work that had to wait can continue.
+    /// Requests a round of the node loop, because blocked work can continue.
     pub fn wake(&self) {
         match &self.driver {
             Driver::Tokio(woken) => woken.notify_one(),
@@ -78,7 +80,8 @@ impl Scheduler {
         }
     }
 
-    /// Waits for a call of [`wake`](Self::wake). A manual driver gets these calls instead.
+    /// Waits for a call of [`wake`](Self::wake). Never returns with a manual driver, which records
+    /// the wake-ups instead.
     pub async fn woken(&self) {
         match &self.driver {
             Driver::Tokio(woken) => woken.notified().await,
@@ -87,7 +90,7 @@ impl Scheduler {
     }
 }
 
-/// Moves the clock of a [`Scheduler`], and collects its jobs and wake-ups.
+/// Advances the clock of a [`Scheduler`] by hand, and collects its jobs and wake-ups.
 #[derive(Clone, Default)]
 pub struct ManualDriver(Arc<Mutex<ManualState>>);
 
@@ -99,12 +102,13 @@ struct ManualState {
 }
 
 impl ManualDriver {
-    /// Never poisoned, because no code panics while it holds the lock.
+    /// Locks the driver's state. The mutex is never poisoned, because no code panics while holding
+    /// it.
     fn state(&self) -> MutexGuard<'_, ManualState> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Sets the clock. It must not go back.
+    /// Sets the time since the node's start, which must never decrease.
     pub fn set_elapsed(&self, elapsed: Duration) {
         self.state().elapsed = elapsed;
     }
@@ -114,7 +118,7 @@ impl ManualDriver {
         std::mem::take(&mut self.state().jobs)
     }
 
-    /// Returns whether a round was asked for since the last call.
+    /// Returns whether the service has requested a round of the node loop since the last call.
     pub fn take_wake(&self) -> bool {
         std::mem::take(&mut self.state().is_woken)
     }

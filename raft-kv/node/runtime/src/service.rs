@@ -1,4 +1,4 @@
-//! What a node asks of the application that it runs.
+//! The traits `Service` and `Admit`, through which an application plugs into the runtime.
 //!
 //! The node loop owns the [`Service`] and the state. After each round, the service publishes
 //! immutable rules, which implement [`Admit`]. A connection checks each request with the newest
@@ -20,30 +20,31 @@ use crate::clients::response::header;
 use crate::monitoring::{Gauge, StateSize};
 use crate::scheduler::Scheduler;
 
-/// The replicated state of a node.
+/// The backend of a service, which holds its replicated state.
 pub type BackendOf<S> = <S as Service>::Backend;
-/// What the clients of a node send and receive.
+/// The client protocol of a service: its requests, replies and errors.
 pub type ProtocolOf<S> = <<S as Service>::Rules as Admit>::Protocol;
-/// The replica of a node.
+/// The replica type of a node that runs the service `S`.
 pub type ReplicaOf<S> = Replica<BackendOf<S>, ClientWrite<ProtocolOf<S>>, ClientRead<S>>;
-/// Why a request to a node has failed.
+/// The error of a client request to the service `S`.
 pub type ErrorOf<S> = RequestError<<ProtocolOf<S> as Protocol>::Error>;
-/// Why rules do not admit a request.
+/// The error with which the admission rules `A` reject a request.
 pub type AdmitError<A> = RequestError<<<A as Admit>::Protocol as Protocol>::Error>;
 
-/// The rules by which connections check requests. Cloning and comparing them must be cheap.
+/// The admission rules with which connections authenticate, authorize and validate requests.
+/// Cloning and comparing the rules must be cheap.
 pub trait Admit: Clone + PartialEq + Debug + Send + Sync + 'static {
-    /// What clients send and receive.
+    /// The client protocol: the types of requests, replies and errors.
     type Protocol: Protocol;
-    /// A valid request that is answered from the state.
+    /// A validated read request, which is served from the state.
     type Read: Debug + Send;
-    /// A valid request about a stream of responses.
+    /// A validated request that opens, changes or closes a response stream, such as a watch.
     type Stream: Debug + Send;
 
-    /// Whether the state defines users. Then a node that is behind may lack some.
+    /// Whether the replicated state defines users. If so, a lagging node may not know all of them.
     const HAS_USERS: bool;
 
-    /// Checks who a caller is. Only the connection of a known one stays open.
+    /// Authenticates a caller. Only the connection of a known caller stays open.
     fn authenticate(&self, caller: &Caller) -> Authentication;
 
     /// Checks whether the caller may send a request. A command names the user of the connection.
@@ -54,49 +55,52 @@ pub trait Admit: Clone + PartialEq + Debug + Send + Sync + 'static {
         request: &Request<Self::Protocol>,
     ) -> Result<(), AdmitError<Self>>;
 
-    /// Checks the numbers and the operation of a command. Its size and its version are valid.
+    /// Validates the sequence numbers and the operation of a command. Its size and its version are
+    /// already checked.
     fn validate(
         &self,
         command: &Command<<Self::Protocol as Protocol>::Operation>,
     ) -> Result<(), AdmitError<Self>>;
 
-    /// Checks a request of the application. Returns a read, or a request about a stream.
+    /// Validates an application-specific request, and classifies it as a read or a stream request.
     fn admit(
         request: <Self::Protocol as Protocol>::Request,
     ) -> Result<Admitted<Self>, AdmitError<Self>>;
 }
 
-/// How an application serves clients. All methods run in the node loop, and must not wait.
+/// The part of an application that serves client requests. All methods run in the node loop, and
+/// must not block.
 pub trait Service: Send + Sized + 'static {
-    /// The replicated state.
+    /// The backend that holds the replicated state.
     type Backend: WithSessions;
-    /// What it keeps in the data directory.
+    /// The files that the backend keeps in the data directory.
     type Files: BackendFiles<Backend = Self::Backend>;
-    /// What connections know of the state, such as the rights of users.
+    /// The admission rules: the part of the state that connections need, such as users'
+    /// permissions.
     type Rules: Admit;
-    /// The streams of one connection. The connection owns them, so they end with it.
+    /// The response streams of one connection. The connection owns them, so they close with it.
     type Streams: Default + Send + Sync;
 
     /// The revision in the header of every response.
     fn revision(backend: &Self::Backend) -> u64;
 
-    /// Checks a right in this state, for a request that the node answers itself. The rights may
-    /// have changed since its admission.
+    /// Checks a permission against the current state, for a request that the runtime serves itself.
+    /// Permissions may have changed since the request was admitted.
     fn authorize(
         backend: &Self::Backend,
         caller: &Caller,
         right: Right,
     ) -> Result<(), ErrorOf<Self>>;
 
-    /// Decides which writes this round proposes. It may answer writes of the batch, hold them back,
-    /// and add earlier ones.
+    /// Decides which writes this round proposes. The service may reply to writes of the batch,
+    /// defer them, and add writes that it deferred earlier.
     fn select_writes(
         &mut self,
         batch: &mut Vec<Write<ProtocolOf<Self>>>,
         context: &Context<'_, Self>,
     );
 
-    /// Answers a read from the current state, now or in the background. Returns the read if it has
+    /// Serves a read from the current state, now or in the background. Returns the read if it has
     /// to wait for the next entry.
     fn answer_read(
         &mut self,
@@ -104,17 +108,18 @@ pub trait Service: Send + Sized + 'static {
         context: &mut Context<'_, Self>,
     ) -> Option<PendingRead<Self::Rules>>;
 
-    /// Begins, changes or ends a stream. The requests of a connection arrive in order.
+    /// Opens, changes or closes a response stream. The requests of a connection arrive in order.
     fn change_stream(&mut self, request: StreamRequest<Self>, context: &mut Context<'_, Self>);
 
     /// Continues streams and other work at the end of each round.
     fn poll(&mut self, context: &mut Context<'_, Self>) -> Polled<Self::Rules>;
 
-    /// Refuses the requests that it still holds, after the last round.
+    /// Rejects the requests that the service still holds, after the node loop's last round.
     fn stop(&mut self, context: &Context<'_, Self>);
 
-    /// Completes the status of the node, and removes what the viewer may not see. There is none if
-    /// the node itself asks. Clients may ask without a pause, so it must be fast.
+    /// Adds the service's fields to the node's status, and removes those that `viewer` may not see.
+    /// `viewer` is `None` for the node's own use. Clients may poll the status in a tight loop, so
+    /// this method must be fast.
     fn add_status(
         &self,
         node: &mut NodeStatus,
@@ -122,20 +127,21 @@ pub trait Service: Send + Sized + 'static {
         viewer: Option<Viewer<'_>>,
     );
 
-    /// Measures the state. Called once a second, and for each request for the metrics.
+    /// Returns the state's size and the service's gauges. Called once a second, and for each
+    /// metrics request.
     fn metrics(&self, backend: &Self::Backend) -> ServiceMetrics;
 }
 
-/// The node, as its service sees it in a round.
+/// A service's access to the replica and the scheduler during one round of the node loop.
 pub struct Context<'a, S: Service> {
     replica: &'a mut ReplicaOf<S>,
     pub scheduler: &'a Scheduler,
-    /// When the round's time for clients ends.
+    /// The time at which this round must stop working on client requests.
     pub deadline: Instant,
 }
 
 impl<'a, S: Service> Context<'a, S> {
-    /// The context for a round whose time for clients ends at `deadline`.
+    /// Creates the context for a round that works on client requests until `deadline`.
     pub fn new(replica: &'a mut ReplicaOf<S>, scheduler: &'a Scheduler, deadline: Instant) -> Self {
         Self {
             replica,
@@ -144,12 +150,12 @@ impl<'a, S: Service> Context<'a, S> {
         }
     }
 
-    /// The state, which has applied everything up to [`View::applied`].
+    /// Returns the backend, which has applied all entries up to [`View::applied`].
     pub fn backend(&self) -> &S::Backend {
         self.replica.backend()
     }
 
-    /// The state, for changes to what is not replicated.
+    /// Returns the backend mutably, for changes to its local, non-replicated parts.
     pub fn backend_mut(&mut self) -> &mut S::Backend {
         self.replica.backend_mut()
     }
@@ -159,7 +165,8 @@ impl<'a, S: Service> Context<'a, S> {
         self.replica.view()
     }
 
-    /// Why the node serves no stale reads or watches now, if so.
+    /// Returns why the node currently serves no stale reads or watches, or `None` if it serves
+    /// them.
     pub fn reason_not_to_show(&self) -> Option<NotApplied> {
         self.replica.reason_not_to_show()
     }
@@ -169,64 +176,67 @@ impl<'a, S: Service> Context<'a, S> {
         self.replica.is_shutting_down() || self.replica.readability() == Readability::Removed
     }
 
-    /// The header of a response at this moment.
+    /// Returns a response header for the node's current state.
     pub fn header(&self) -> Header {
         header::<S>(&self.view(), self.backend())
     }
 }
 
-/// What rules say about a caller.
+/// The result of authenticating a caller.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Authentication {
-    /// The user is known, and its proof is valid.
+    /// The user exists, and its credentials are valid.
     Known,
-    /// The rules lack the user. It may be so new that this node has not heard of it.
+    /// The user is not in the admission rules. It may be so new that this node has not applied its
+    /// creation.
     Unknown,
-    /// The proof is not valid, or the user was removed.
+    /// The credentials are invalid, or the user was removed.
     Rejected,
 }
 
-/// What a caller needs for a request that every node knows.
+/// The permission that a built-in request requires, whatever service the node runs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Right {
-    /// To be a user of the cluster.
+    /// The caller must be a user of the cluster.
     User,
-    /// To save a backup.
+    /// The caller must be allowed to save a backup.
     Backup,
-    /// To administer the cluster.
+    /// The caller must be allowed to administer the cluster.
     Admin,
 }
 
-/// A service at the end of a round.
+/// The state that a service reports at the end of each round of the node loop.
 #[derive(Debug)]
 pub struct Polled<A> {
-    /// The rules in force.
+    /// The current admission rules.
     pub rules: A,
     pub access: Access,
-    /// See [`Observed::leads`].
+    /// Whether the node is the leader, and has applied an entry of its term. See
+    /// [`Observed::leads`].
     pub leads: bool,
     /// Whether the next round should follow soon, even if nothing happens.
     pub has_work: bool,
 }
 
-/// Whether an application checks the rights of its users.
+/// The state of an application's access control: its version, and whether it is enforced.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Access {
-    /// How often the rights were changed. With 0, nobody has ever defined a user.
+    /// The number of changes to the permissions. 0 means that no user was ever defined.
     pub version: u64,
-    /// Whether only known users may do anything. Then connections need TLS.
+    /// Whether authentication is enabled. If so, only known users have access, and connections need
+    /// TLS.
     pub is_closed: bool,
 }
 
-/// A client that asks for the status.
+/// The client that requests the node's status. Its permissions decide what the status shows.
 #[derive(Clone, Copy, Debug)]
 pub struct Viewer<'a> {
     pub user: &'a [u8],
-    /// See [`Observed::has_caught_up`].
+    /// Whether the node has caught up since its start. See [`Observed::has_caught_up`].
     pub has_caught_up: bool,
 }
 
-/// What a service has measured.
+/// The metrics of a service: the size of its state, and its own gauges.
 #[derive(Debug, Default)]
 pub struct ServiceMetrics {
     pub size: StateSize,

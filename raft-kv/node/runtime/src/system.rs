@@ -1,4 +1,4 @@
-//! What depends on the operating system: options of sockets, limits, and the scheduler.
+//! Platform-specific code: socket options, the limit on open files, and CPU scheduling.
 
 use std::io;
 use std::time::Duration;
@@ -20,9 +20,9 @@ pub(crate) fn accept_ipv4_too(socket: &TcpSocket) -> io::Result<()> {
     Ok(rustix::net::sockopt::set_ipv6_v6only(socket, false)?)
 }
 
-/// Lets a node start again while connections of its last start linger.
+/// Sets `SO_REUSEADDR`, so that a node can restart while its old connections linger.
 pub(crate) fn allow_restart(socket: &TcpSocket) -> io::Result<()> {
-    // Windows allows that anyway. There, the option would let two nodes listen on the same port.
+    // Windows allows the restart anyway, and there the option would let two nodes share a port.
     if cfg!(windows) {
         return Ok(());
     }
@@ -44,14 +44,14 @@ mod scheduler {
 
     use rustix::time::{ClockId, clock_gettime};
 
-    /// See nice(2).
+    /// The increment of the nice value for a background thread. See nice(2).
     const NICENESS: i32 = 10;
 
     pub(crate) fn thread_id() -> i32 {
         rustix::thread::gettid().as_raw_nonzero().get()
     }
 
-    /// How long a thread has run, and how long it has waited for a processor.
+    /// Returns a thread's CPU time, and how long it has waited for a CPU.
     pub(crate) fn thread_times(thread: i32) -> Option<(Duration, Duration)> {
         let text = fs::read_to_string(format!("/proc/self/task/{thread}/schedstat")).ok()?;
         let parse = |nanos: &str| nanos.parse().ok().map(Duration::from_nanos);
@@ -63,19 +63,20 @@ mod scheduler {
         Duration::try_from(clock_gettime(ClockId::ProcessCPUTime)).unwrap_or_default()
     }
 
-    /// How many cores this thread may use. That can change while it runs.
+    /// Returns the number of cores that this thread may use, which can change at run time.
     pub(crate) fn cores() -> u32 {
         rustix::thread::sched_getaffinity(None).map_or(1, |cores| cores.count())
     }
 
-    /// Each call lowers the priority of this thread further.
+    /// Lowers the current thread's priority. Repeated calls lower it further.
     pub(crate) fn lower_thread_priority() -> io::Result<()> {
         rustix::process::nice(NICENESS)?;
         Ok(())
     }
 }
 
-/// Other systems do not tell the times of a thread. Without these, the other values decide nothing.
+/// Stubs for systems that do not report a thread's CPU times. Without those times, the other values
+/// have no effect.
 #[cfg(not(target_os = "linux"))]
 mod scheduler {
     use std::io;

@@ -1,4 +1,5 @@
-//! Counts how often its nodes were started. Run it in three terminals, with 1, 2 and 3:
+//! Counts node starts in a replicated SQLite table. Run the example in three terminals, with the
+//! arguments 1, 2 and 3:
 //!
 //! `cargo run -p raft-sqlite --example visits 1`
 

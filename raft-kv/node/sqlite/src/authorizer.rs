@@ -1,11 +1,12 @@
-//! Decides which actions the program's SQL may take. What it does not know, it refuses.
+//! SQLite's authorizer callback: decides which actions the application's SQL may take. Unknown
+//! actions are rejected.
 
 use rusqlite::hooks::{AuthAction, AuthContext, Authorization, TransactionOperation};
 
 use crate::guard::SEQUENCE_TABLE;
 use crate::{fts5, functions, math, migration, schema, tokens};
 
-/// The pragmas that a query may use.
+/// The pragmas that describe the schema. A query may use them.
 const SCHEMA_PRAGMAS: [&str; 7] = [
     "foreign_key_list",
     "index_info",
@@ -15,7 +16,7 @@ const SCHEMA_PRAGMAS: [&str; 7] = [
     "table_list",
     "table_xinfo",
 ];
-/// The pragmas that a query may use without a value.
+/// The pragmas that describe the database file. A query may read them, but not set them.
 const FILE_PRAGMAS: [&str; 5] = [
     "application_id",
     "freelist_count",
@@ -29,22 +30,23 @@ const NO_PRAGMA: &str = "this pragma is not allowed; only queries may use pragma
 const NO_ANALYZE: &str = "ANALYZE is not allowed, because nodes could then choose \
     different plans; name an index with INDEXED BY";
 
-/// What the rules for writes depend on, and what they have seen.
+/// Authorizes the actions of writes, and records their effects on the connection.
 #[derive(Default)]
 pub(crate) struct Authorizer {
     pub(crate) is_migrating: bool,
-    /// Otherwise, a statement runs, and SQLite asks for others that it prepares on its behalf.
+    /// Whether the application's statement is being prepared. If not, the statement is running, and
+    /// the actions come from statements that SQLite prepares internally.
     pub(crate) is_preparing: bool,
     pub(crate) enabled_functions: Vec<String>,
     pub(crate) virtual_tables: Vec<String>,
     pub(crate) schema_change: Option<SchemaChange>,
-    /// Since the schema was reloaded.
+    /// Whether a statement has used FTS5 since the schema was reloaded.
     pub(crate) has_used_fts5: bool,
-    /// Since the temporary database was closed.
+    /// Whether a migration has created temporary objects since the temporary database was closed.
     pub(crate) has_temporary_objects: bool,
 }
 
-/// What a prepared statement does to the schema.
+/// The kind of schema change that a prepared statement makes.
 #[derive(Clone)]
 pub(crate) enum SchemaChange {
     AlterTable(TableName),
@@ -61,7 +63,7 @@ pub(crate) struct TableName {
 type Verdict<T = ()> = Result<T, &'static str>;
 
 impl Authorizer {
-    /// Sees all actions, also those of our own statements.
+    /// Records whether an action uses FTS5. It is called for our internal statements too.
     pub(crate) fn observe(&mut self, action: AuthAction<'_>) {
         self.has_used_fts5 |= matches!(
             action,
@@ -99,7 +101,7 @@ impl Authorizer {
             | AuthAction::Delete { .. }
             | AuthAction::Reindex { .. } => {}
             action => {
-                // The first change is that of the statement. Others follow from it.
+                // The first schema change is the statement's own. Later ones are its side effects.
                 let change = check_schema_change(action, database)?;
                 self.schema_change.get_or_insert(change);
             }
@@ -131,10 +133,11 @@ impl Authorizer {
         Ok(())
     }
 
-    /// Covers the statements of FTS5 itself, which [`fts5::check_hidden_columns`] does not see.
+    /// Rejects a read of a hidden FTS5 column by one of FTS5's internal statements, which
+    /// [`fts5::check_hidden_columns`] does not see.
     fn check_column(&self, table: &str, column: &str) -> Verdict {
         let is_hidden = column == table || column == "rank";
-        if is_hidden && !self.is_preparing && self.virtual_tables.iter().any(|it| it == table) {
+        if is_hidden && !self.is_preparing && self.virtual_tables.iter().any(|name| name == table) {
             return Err(fts5::ONLY_IN_QUERIES);
         }
         Ok(())
@@ -144,12 +147,13 @@ impl Authorizer {
         if self.is_preparing {
             return self.is_migrating && migration::runs_pragma(name);
         }
-        // SQLite checks the constraints of a new column with this.
+        // SQLite runs this pragma internally, to check the constraints of a new column.
         name == "quick_check"
     }
 }
 
-/// Refuses the writes that their actions do not tell from allowed ones.
+/// Rejects forbidden writes by their SQL text, where the authorizer's actions do not distinguish
+/// them from allowed writes.
 pub(crate) fn check_keyword(sql: &str, enabled: &[String]) -> Verdict {
     match tokens::keyword(sql).as_str() {
         "ALTER" => check_added_constraint(sql).and_then(|()| check_calls(sql, enabled)),
@@ -160,8 +164,9 @@ pub(crate) fn check_keyword(sql: &str, enabled: &[String]) -> Verdict {
     }
 }
 
-/// SQLite tests the old rows for `ADD CHECK` with its built-in functions instead of ours. It does
-/// not do so for the constraints of a new column.
+/// Rejects an `ALTER TABLE … ADD CHECK` that calls a function which we replace. SQLite would test
+/// the existing rows with its nondeterministic built-in function. The constraints of a new column
+/// do not have this problem.
 fn check_added_constraint(alter_table: &str) -> Verdict {
     let sql = alter_table.to_ascii_lowercase();
     let tokens: Vec<&str> = tokens::tokens(&sql).collect();
@@ -185,7 +190,8 @@ fn check_added_constraint(alter_table: &str) -> Verdict {
     Ok(())
 }
 
-/// SQLite does not ask about the functions of a new column, but a restore would.
+/// Checks the function calls in the text of an `ALTER TABLE`. SQLite does not pass the functions of
+/// a new column to the authorizer, but a later restore would check them.
 fn check_calls(alter_table: &str, enabled: &[String]) -> Verdict {
     let sql = alter_table.to_ascii_lowercase();
     let tokens: Vec<&str> = tokens::tokens(&sql).collect();
@@ -201,7 +207,7 @@ fn check_calls(alter_table: &str, enabled: &[String]) -> Verdict {
 }
 
 fn check_function(name: &str, enabled: &[String]) -> Verdict {
-    if math::is_inexact(name) && !enabled.iter().any(|it| it == name) {
+    if math::is_inexact(name) && !enabled.iter().any(|function| function == name) {
         return Err(math::ONLY_IN_QUERIES);
     }
     if name == "sqlite_offset" {
@@ -216,7 +222,7 @@ fn check_function(name: &str, enabled: &[String]) -> Verdict {
     Ok(())
 }
 
-/// Whether a migration may contain this, without an effect.
+/// Whether a migration may contain this action, which then has no effect.
 fn is_skipped(action: AuthAction<'_>) -> bool {
     match action {
         AuthAction::Transaction { operation } => operation != TransactionOperation::Rollback,
@@ -270,7 +276,7 @@ fn check_schema_change(action: AuthAction<'_>, database: &str) -> Verdict<Schema
 
 pub(crate) fn check_read(action: AuthAction<'_>) -> Verdict {
     match action {
-        // The name may be spelled as in the query.
+        // The table name may have the letter case that the query uses.
         AuthAction::Read { table_name, .. } if schema::is_private(table_name) => {
             Err("this table belongs to the node")
         }
@@ -303,7 +309,7 @@ fn why_not(action: AuthAction<'_>) -> Option<&'static str> {
         }
         AuthAction::Pragma { .. } => NO_PRAGMA,
         AuthAction::Analyze { .. } => NO_ANALYZE,
-        // The name of a file that is no literal is unknown to rusqlite.
+        // rusqlite reports `ATTACH` as `Unknown` if the file name is not a literal.
         AuthAction::Attach { .. }
         | AuthAction::Detach { .. }
         | AuthAction::Unknown {

@@ -1,7 +1,7 @@
 //! The format of commands and their outputs.
 //!
-//! Both are these types in postcard's encoding. Logs and databases keep them, so the order of
-//! fields and variants must never change. A new variant needs a new version of the release.
+//! Commands and outputs are encoded with postcard. Logs and databases store them, so the order of
+//! fields and variants must never change. A new variant needs a new cluster version.
 
 use std::collections::BTreeSet;
 
@@ -12,15 +12,16 @@ use serde::{Deserialize, Serialize};
 
 use crate::Constraint;
 
-/// Work for all nodes, with everything that they would otherwise take from their surroundings.
+/// A write in the Raft log. It carries the time, the random seed and the limits, so that all nodes
+/// compute the same result.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Command {
     pub(crate) work: Work,
-    /// What `'now'` means, in milliseconds since 1970.
+    /// The time that SQL's `'now'` stands for, in milliseconds since the Unix epoch.
     pub(crate) now_ms: u64,
-    /// The source of `random()` and `randomblob()`.
+    /// The seed for `random()` and `randomblob()`.
     pub(crate) seed: [u8; 16],
-    /// The most steps of SQLite's virtual machine, for all statements together.
+    /// The step limit of SQLite's virtual machine, for all statements together.
     pub(crate) steps_max: u32,
     /// The size to which the command may let the tables and indexes grow.
     pub(crate) quota_bytes: u64,
@@ -29,19 +30,20 @@ pub(crate) struct Command {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) enum Work {
     Transaction(Vec<BoundStatement>),
-    /// Does nothing if the database has this migration. Numbers start at 1.
+    /// A schema migration. It has no effect if the database has already applied it. Numbers start
+    /// at 1.
     Migration {
         number: u32,
         script: String,
-        /// The only version of SQLite that may run it.
+        /// The only version of SQLite that may run the script.
         sqlite: String,
     },
-    /// Lets all later commands use these functions and collations of the program.
+    /// Enables these user-defined functions and collations for all later commands.
     Enable(BTreeSet<ExtensionName>),
 }
 
 impl Work {
-    /// The lowest cluster version in which all members know this work.
+    /// The lowest cluster version in which all members support this operation.
     pub(crate) fn cluster_version(&self) -> u16 {
         match self {
             Self::Transaction(_) | Self::Migration { .. } | Self::Enable(_) => 1,
@@ -51,9 +53,9 @@ impl Work {
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) struct ExtensionName {
-    /// In lower case.
+    /// The name of the function or collation, in lower case.
     pub(crate) name: String,
-    /// None for a collation.
+    /// The number of arguments of a function, or `None` for a collation.
     pub(crate) arguments: Option<u8>,
 }
 
@@ -74,19 +76,21 @@ pub(crate) enum Value {
     Blob(Bytes),
 }
 
-/// One effect for each statement of a transaction, and none for a migration.
+/// The outcome of a command. On success, it has one result for each statement of a transaction, and
+/// none for a migration.
 pub(crate) type Output = Result<Vec<Effect>, Rejection>;
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Effect {
     pub(crate) rows_affected: u64,
     pub(crate) last_insert_rowid: i64,
-    /// Empty if there are no rows.
+    /// The names of the columns. Empty if there are no rows.
     pub(crate) columns: Vec<String>,
     pub(crate) rows: Vec<Vec<Value>>,
 }
 
-/// Why a command has changed nothing. It is the same on all nodes. See [`Error`](crate::Error).
+/// The deterministic error of a command: all nodes get it, and the command changes nothing. See
+/// [`Error`](crate::Error).
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) enum Rejection {
     Constraint(Constraint, String),
@@ -102,7 +106,7 @@ pub(crate) enum Rejection {
 }
 
 impl Rejection {
-    /// Begins the message with the part of the command that it is about.
+    /// Prefixes the error message with the statement or migration that has failed.
     pub(crate) fn within(mut self, part: &str) -> Self {
         match &mut self {
             Self::Constraint(_, message)
@@ -139,7 +143,7 @@ impl From<ValueRef<'_>> for Value {
     }
 }
 
-/// At least the size of the encoded value, and of its share of the row.
+/// An upper bound on the bytes of the encoded value, including its share of the row's overhead.
 pub(crate) fn size_of_value(value: ValueRef<'_>) -> usize {
     match value {
         ValueRef::Null | ValueRef::Integer(_) | ValueRef::Real(_) => 12,
@@ -159,11 +163,12 @@ pub(crate) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, String> {
     }
 }
 
-/// An encoded output without the message of its error, which depends on the version of SQLite.
+/// Returns an encoded output without its error message, whose wording depends on the version of
+/// SQLite.
 pub(crate) fn without_message(output: &[u8]) -> &[u8] {
     use Rejection::{Constraint, Limit, Refused, Sql};
 
-    // This does not decode the rows of a success.
+    // Decoding the success case as `()` avoids decoding its rows.
     match postcard::from_bytes::<Result<(), Rejection>>(output) {
         Ok(Err(Constraint(_, message) | Sql(message) | Refused(message) | Limit(message))) => {
             let rest = output.strip_suffix(encode(&message).as_slice());

@@ -1,4 +1,4 @@
-//! The errors that programs see.
+//! The errors that requests return to the application.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -30,9 +30,9 @@ pub enum Error {
     UnexpectedRows {
         /// The position of the statement in its transaction, from 0.
         index: usize,
-        /// The number that the statement has asked for.
+        /// The number of rows that was passed to `expect_rows`.
         expected: u64,
-        /// The number of rows that it has affected or selected.
+        /// The number of rows that the statement has affected or selected.
         found: u64,
     },
     /// SQLite cannot run the statement, for example because of its syntax or a missing table.
@@ -55,7 +55,8 @@ pub enum Error {
         /// The position of the migration in the list, from 1.
         number: u32,
     },
-    /// A migration is new, and members have another version of SQLite than this node.
+    /// A new migration cannot run, because some members have another version of SQLite than this
+    /// node.
     #[error(
         "migration {number} needs the same version of SQLite on all members, but this node has {}, \
          and {}; upgrade all members first, and add the migration afterwards",
@@ -65,13 +66,13 @@ pub enum Error {
     MixedVersions {
         /// The position of the migration in the list, from 1.
         number: u32,
-        /// The members that differ, with the names of their releases.
+        /// The members with another version of SQLite, and the names of their releases.
         members: BTreeMap<NodeId, String>,
     },
     /// [`query_one`](crate::Sqlite::query_one) has found no row.
     #[error("the query has returned no row; if that is expected, use `query_optional`")]
     NoRows,
-    /// A parameter or a column cannot be converted, or the function for the rows has failed.
+    /// A parameter or a column cannot be converted, or the closure that maps the rows has failed.
     #[error(transparent)]
     Conversion(rusqlite::Error),
     /// This node cannot read its database. Another node may be able to.
@@ -86,19 +87,19 @@ pub enum Error {
 }
 
 /// The kind of a violated constraint.
-// The order of the variants is part of the format, see `command`.
+// The order of the variants is part of the encoding of outputs. See `command.rs`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum Constraint {
-    /// `UNIQUE` or `PRIMARY KEY`.
+    /// A `UNIQUE` or `PRIMARY KEY` constraint.
     Unique,
-    /// `REFERENCES`.
+    /// A foreign key constraint (`REFERENCES`).
     ForeignKey,
-    /// `NOT NULL`.
+    /// A `NOT NULL` constraint.
     NotNull,
-    /// `CHECK`.
+    /// A `CHECK` constraint.
     Check,
-    /// `RAISE` in a trigger.
+    /// A trigger has called `RAISE`.
     Trigger,
     /// Any other constraint, such as the type of a column in a `STRICT` table.
     Other,
@@ -136,7 +137,7 @@ impl From<Rejection> for Error {
     }
 }
 
-/// Like `Display`, because this is what `main` and `unwrap` print.
+/// Prints the `Display` message, because `main` and `unwrap` show errors with `Debug`.
 impl fmt::Debug for Error {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         fmt::Display::fmt(self, f)

@@ -1,7 +1,8 @@
-//! The program's own functions and collations.
+//! The application's user-defined SQL functions and collations, called extensions.
 //!
-//! Queries have all of them. The writer has exactly those that a command has *enabled*, so "no such
-//! function" is an error on all nodes or on none. A node that lacks an enabled one stops.
+//! Queries can use all extensions. The writer has exactly those that a command has *enabled*, so
+//! "no such function" is an error on all nodes or on none. A node that lacks an enabled extension
+//! stops.
 
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
@@ -44,12 +45,12 @@ pub struct Extensions(Arc<BTreeMap<ExtensionName, Arc<Install>>>);
 
 type Install = dyn Fn(&Connection, Panics) -> rusqlite::Result<()> + Send + Sync;
 
-/// Remembers that an extension of a connection has panicked. rusqlite would make that an error of
-/// the statement, or the result of a comparison.
+/// Records the first panic of an extension on a connection. rusqlite alone would turn the panic
+/// into an error of the statement, or into the result of a comparison.
 #[derive(Clone, Default)]
 pub(crate) struct Panics(Arc<OnceLock<String>>);
 
-/// The extensions of the writer.
+/// The extensions on the writer's connection, which has only those that the cluster has enabled.
 pub(crate) struct Enabled {
     available: Extensions,
     installed: BTreeSet<ExtensionName>,
@@ -57,7 +58,7 @@ pub(crate) struct Enabled {
 }
 
 impl Extensions {
-    /// No functions and no collations.
+    /// Creates an empty set of functions and collations.
     #[must_use]
     pub fn new() -> Self {
         Self::default()
@@ -80,10 +81,16 @@ impl Extensions {
             let function = function.clone();
             let name = key.clone();
             connection.create_scalar_function(&*key.name, arguments.into(), PURE, move |context| {
-                // Only the message is kept, because a code could claim that the disk is damaged.
-                let call = || function(context).map(T::into).map_err(|it| it.to_string());
-                let result = panics.catch(&name, call);
-                let result = result.unwrap_or_else(|| Err("it panicked".into()));
+                // Keep only the message, because an error code could falsely report disk
+                // corruption.
+                let call = || {
+                    function(context)
+                        .map(T::into)
+                        .map_err(|error| error.to_string())
+                };
+                let result = panics
+                    .catch(&name, call)
+                    .unwrap_or_else(|| Err("it panicked".into()));
                 result.map_err(|why| {
                     let why = format!("{}(): {}", name.name, why.replace('\0', " "));
                     rusqlite::Error::UserFunctionError(why.into())
@@ -106,8 +113,9 @@ impl Extensions {
             let compare = compare.clone();
             let name = key.clone();
             connection.create_collation(&*key.name, move |one, other| {
-                let order = panics.catch(&name, || compare(one, other));
-                order.unwrap_or(Ordering::Equal)
+                panics
+                    .catch(&name, || compare(one, other))
+                    .unwrap_or(Ordering::Equal)
             })
         })
     }
@@ -125,7 +133,8 @@ impl Extensions {
         self.0.keys().cloned().collect()
     }
 
-    /// Gives a connection other than the writer all functions that a schema may need.
+    /// Installs the math functions and all extensions on a connection other than the writer's,
+    /// because the schema may need them.
     pub(crate) fn install(&self, connection: &Connection) -> rusqlite::Result<Panics> {
         math::install_exact(connection)?;
         math::install_inexact(connection)?;
@@ -145,7 +154,7 @@ impl fmt::Debug for Extensions {
 }
 
 impl Panics {
-    /// After a panic, nothing that the connection has computed counts.
+    /// Fails if an extension has panicked, because the connection's results are then invalid.
     pub(crate) fn check(&self) -> Result<(), Failure> {
         match self.0.get() {
             Some(why) => Err(Failure::new(Fault::Other, why)),
@@ -154,7 +163,7 @@ impl Panics {
     }
 
     fn catch<T>(&self, name: &ExtensionName, call: impl FnOnce() -> T) -> Option<T> {
-        // A sort goes on, and would print the panic for each row.
+        // Skip calls after a panic. A sort continues, and would print the panic for each row.
         if self.0.get().is_some() {
             return None;
         }
@@ -168,9 +177,11 @@ impl Panics {
 }
 
 impl Enabled {
-    /// Installs none yet. Fails now for one that would fail when it is enabled.
+    /// Validates the available extensions without installing them on the writer. An invalid
+    /// extension thus fails at startup, and not when it is enabled.
     pub(crate) fn new(available: &Extensions, writer: &Connection) -> Result<Self, Failure> {
-        // A later SQLite may take the name of an enabled one. The program's then stays in force.
+        // Skip the enabled extensions. If a later SQLite adds a built-in function of the same name,
+        // the application's function stays in force.
         for name in available.names().difference(&schema::extensions(writer)?) {
             if is_taken(name, writer)? {
                 let why = format!("{name} is built in; give that of the program another name");
@@ -178,7 +189,8 @@ impl Enabled {
             }
         }
         available.install(&Connection::open_in_memory()?)?;
-        // Not before the schema is read, which may have an index with the `pow` of the program.
+        // Do this only after the schema is loaded, because an index may use the application's own
+        // `pow`.
         math::refuse_inexact(writer)?;
 
         Ok(Self {
@@ -189,11 +201,15 @@ impl Enabled {
     }
 
     pub(crate) fn function_names(&self) -> Vec<String> {
-        let functions = self.installed.iter().filter(|it| it.arguments.is_some());
-        functions.map(|it| it.name.clone()).collect()
+        self.installed
+            .iter()
+            .filter(|extension| extension.arguments.is_some())
+            .map(|function| function.name.clone())
+            .collect()
     }
 
-    /// Lets the writer have those that its database names. A rollback may take some away.
+    /// Installs and removes extensions, so that the writer has exactly those that the database
+    /// lists as enabled. A rollback may have disabled some.
     pub(crate) fn update(&mut self, writer: &Connection) -> Result<(), Failure> {
         let enabled = schema::extensions(writer)?;
         if enabled == self.installed {
@@ -224,7 +240,9 @@ impl Enabled {
     }
 }
 
-/// Existing indexes may depend on what is built in, and parts of `ALTER TABLE` always use that.
+/// Whether SQLite has a built-in function or collation of this name that an extension must not
+/// replace. Existing indexes may depend on the built-in one, and parts of `ALTER TABLE` always use
+/// it.
 fn is_taken(name: &ExtensionName, writer: &Connection) -> rusqlite::Result<bool> {
     if name.arguments.is_none() {
         return Ok(["binary", "nocase", "rtrim"].contains(&name.name.as_str()));

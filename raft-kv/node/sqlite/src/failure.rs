@@ -1,7 +1,7 @@
-//! Tells the errors of a statement from the failures of a node.
+//! Distinguishes the deterministic errors of a statement from the local failures of a node.
 //!
-//! An error becomes the output of a command only if all nodes get it. So those errors are listed,
-//! and any other one is a failure of this node.
+//! An error may become the output of a command only if all nodes get it. This module lists those
+//! errors, and treats any other error as a failure of this node.
 
 use std::io;
 
@@ -11,20 +11,21 @@ use rusqlite::{ErrorCode, ffi};
 use crate::Constraint;
 use crate::command::Rejection;
 
-/// Messages quote SQL and values, which may be large.
+/// The length limit for error messages. They quote SQL and values, which may be large.
 const MESSAGE_CHARS_MAX: usize = 1000;
 
-/// A failure of SQLite or of the disk, which other nodes need not have.
+/// A local failure of SQLite or of the disk. Other nodes may not have it, so it never becomes the
+/// output of a command.
 #[derive(Clone, Debug, thiserror::Error)]
-#[error("{why}")]
+#[error("{message}")]
 pub(crate) struct Failure {
     pub(crate) fault: Fault,
-    /// The extended code, if SQLite has reported the failure.
+    /// SQLite's extended error code, if SQLite has reported the failure.
     pub(crate) code: Option<i32>,
-    why: String,
+    message: String,
 }
 
-/// Why a statement has not succeeded.
+/// The error of a statement or command: either a rejection on all nodes, or a failure of this node.
 #[derive(Debug)]
 pub(crate) enum Abort {
     Rejected(Rejection),
@@ -32,12 +33,11 @@ pub(crate) enum Abort {
 }
 
 impl Failure {
-    pub(crate) fn new(fault: Fault, why: impl Into<String>) -> Self {
-        let why = why.into();
+    pub(crate) fn new(fault: Fault, message: impl Into<String>) -> Self {
         Self {
             fault,
             code: None,
-            why,
+            message: message.into(),
         }
     }
 
@@ -54,19 +54,19 @@ impl From<rusqlite::Error> for Failure {
         let fault = match error.sqlite_error_code() {
             Some(ErrorCode::DiskFull) => Fault::Full,
             Some(ErrorCode::DatabaseCorrupt | ErrorCode::NotADatabase) => Fault::Damaged,
-            // The index of the WAL could not grow.
+            // The WAL's shared-memory index could not grow.
             _ if extended == Some(ffi::SQLITE_IOERR_SHMSIZE) => Fault::Full,
             _ => Fault::Other,
         };
 
-        let why = match extended {
+        let message = match extended {
             Some(code) => format!("{error} (SQLite's error {code})"),
             None => error.to_string(),
         };
         Self {
             fault,
             code: extended,
-            why,
+            message,
         }
     }
 }
@@ -78,7 +78,7 @@ impl From<io::Error> for Failure {
 }
 
 impl Abort {
-    /// For an error of the program's SQL.
+    /// Classifies an error of the application's SQL as a rejection or as a failure of this node.
     pub(crate) fn of_statement(error: rusqlite::Error) -> Self {
         match rejection(&error) {
             Some(rejection) => Self::Rejected(rejection),
@@ -86,7 +86,8 @@ impl Abort {
         }
     }
 
-    /// See [`Rejection::within`].
+    /// Prefixes the message of a rejection, like [`Rejection::with_context`]. A failure is
+    /// unchanged.
     pub(crate) fn within(self, part: &str) -> Self {
         match self {
             Self::Rejected(rejection) => Self::Rejected(rejection.within(part)),
@@ -95,7 +96,7 @@ impl Abort {
     }
 }
 
-/// For an error of our own SQL.
+/// Converts an error of our internal SQL, which is always a failure of this node.
 impl From<rusqlite::Error> for Abort {
     fn from(error: rusqlite::Error) -> Self {
         Self::Failed(error.into())
@@ -114,7 +115,8 @@ impl From<Rejection> for Abort {
     }
 }
 
-/// None unless the error follows from the statement and the content alone.
+/// Converts an error to a rejection if it depends only on the statement and the database's content.
+/// Returns `None` for a failure of this node.
 pub(crate) fn rejection(error: &rusqlite::Error) -> Option<Rejection> {
     use rusqlite::Error;
 
@@ -140,7 +142,8 @@ fn rejection_by_sqlite(error: &ffi::Error, message: &str) -> Option<Rejection> {
     match code & 0xff {
         ffi::SQLITE_CONSTRAINT => Some(Rejection::Constraint(constraint(code), message)),
         ffi::SQLITE_TOOBIG => Some(Rejection::Limit(message)),
-        // The authorizer is not asked about VACUUM, but all SQL runs in a transaction.
+        // The authorizer does not see `VACUUM`, but SQLite rejects it, because all SQL runs in a
+        // transaction.
         ffi::SQLITE_ERROR if message.starts_with("cannot VACUUM") => Some(Rejection::Refused(
             "VACUUM is not allowed; SQLite reuses free pages, and `export` saves a compact copy"
                 .into(),

@@ -1,13 +1,13 @@
-//! Keeps full-text search equal on all nodes.
+//! Makes full-text search (FTS5) deterministic, so that all nodes have the same index.
 //!
 //! FTS5 keeps an object for each table, with terms that it has not written yet, with caches, and
 //! with statements whose steps add up from one run to the next. So a command that has used FTS5
 //! ends with a [flush](FLUSH), and the writer reloads the schema, which makes new objects. The
 //! index in the shadow tables is then equal byte for byte, and a scan reads it like other tables.
 //!
-//! What remains are the two hidden columns. One has the name of the table, and counts the cursors
-//! of the connection. The other is `rank`, which needs a logarithm. A write may search with them,
-//! but must not read their values.
+//! The two hidden columns of an FTS5 table still differ between nodes. One has the name of the
+//! table, and counts the cursors of the connection. The other is `rank`, which needs a logarithm. A
+//! write may search with them, but must not read their values.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -19,21 +19,22 @@ use crate::failure::Abort;
 use crate::scan::quote;
 use crate::tokens::from_keyword;
 
-/// FTS5 writes its pending terms at each savepoint.
+/// The statement that flushes FTS5, which writes its pending terms at each savepoint.
 pub(crate) const FLUSH: &str = "SAVEPOINT raft_sqlite_flush";
 pub(crate) const END_FLUSH: &str = "RELEASE raft_sqlite_flush";
 
-/// Each object prepares this pragma before its first read or write.
+/// The pragma that reveals a use of FTS5: each table object prepares it before its first read or
+/// write.
 pub(crate) const PRAGMA_OF_FIRST_USE: &str = "data_version";
 
 pub(crate) const ONLY_IN_QUERIES: &str = "a write may search with MATCH, but only queries may use \
     rank, bm25(), highlight(), snippet(), fts5vocab or the value of the column that is named like \
     its table, because these depend on the node";
 
-/// Marks a column that an `UPDATE` only hands back to its table.
+/// SQLite's opcode flag for a column that an `UPDATE` passes back to its table unchanged.
 const OPFLAG_NOCHNG: i64 = 1;
 
-/// Whether this is one of the pragmas that FTS5 reads.
+/// Whether the action is one of the pragmas that FTS5 reads internally.
 pub(crate) fn needs(action: AuthAction<'_>) -> bool {
     matches!(
         action,
@@ -44,14 +45,16 @@ pub(crate) fn needs(action: AuthAction<'_>) -> bool {
     )
 }
 
-/// These take the number of a cursor.
+/// Whether `name` is an auxiliary function of FTS5. Those take a cursor id, which differs between
+/// nodes.
 pub(crate) fn is_auxiliary_function(name: &str) -> bool {
     ["bm25", "fts5_get_locale", "highlight", "snippet"].contains(&name)
 }
 
-/// Refuses a statement that reads the value of a hidden column, also in a view or a trigger.
+/// Rejects a statement that reads the value of a hidden FTS5 column, also in a view or a trigger.
 ///
-/// The authorizer cannot tell that from the left side of `MATCH`, but the compiled program can.
+/// To the authorizer, such a read looks like the left side of `MATCH`, so this inspects the
+/// compiled program.
 pub(crate) fn check_hidden_columns(
     connection: &Connection,
     virtual_tables: &[String],
@@ -70,7 +73,7 @@ pub(crate) fn check_hidden_columns(
         match virtual_columns(connection, &select).map_err(Abort::of_statement) {
             Ok(hidden) if hidden.len() == 2 && hidden.is_disjoint(&read) => {}
             Ok(_) => return Err(Rejection::Refused(ONLY_IN_QUERIES.into()).into()),
-            // A table of fts5vocab has no such columns.
+            // An fts5vocab table has no hidden columns.
             Err(Abort::Rejected(_)) => {}
             Err(failed) => return Err(failed),
         }
@@ -78,7 +81,8 @@ pub(crate) fn check_hidden_columns(
     Ok(())
 }
 
-/// The columns of virtual tables that a statement reads: the address of each table, and a position.
+/// The columns of virtual tables that a statement reads, each as the table's memory address and the
+/// column's position.
 fn virtual_columns(
     connection: &Connection,
     sql: &str,

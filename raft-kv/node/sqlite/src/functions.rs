@@ -3,8 +3,8 @@
 //! Time and random numbers come from the command. Because the functions themselves are replaced,
 //! that also holds in defaults, triggers and views.
 //!
-//! No replacement is marked as deterministic. So SQLite refuses them in indexes and generated
-//! columns, where `'now'` in a row would corrupt the database.
+//! No replacement has the flag `SQLITE_DETERMINISTIC`. So SQLite rejects them in indexes and
+//! generated columns, where `'now'` in a row would corrupt the database.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -22,21 +22,22 @@ use crate::to_sql::parameter;
 use crate::writer::VALUE_BYTES_MAX;
 use crate::{math, to_sql};
 
-/// Each call of a function for dates and times runs a statement of its own.
+/// The step cost of a date or time function. Each call runs a statement of its own.
 const STEPS_PER_TIME: u64 = 30;
 
-/// Means any number of arguments.
+/// The argument count with which SQLite accepts any number of arguments.
 const ANY: i32 = -1;
 
-/// For a function that depends only on its arguments.
+/// The flags of an SQL function that depends only on its arguments.
 pub(crate) const PURE: FunctionFlags = FunctionFlags::SQLITE_UTF8
     .union(FunctionFlags::SQLITE_DETERMINISTIC)
     .union(FunctionFlags::SQLITE_INNOCUOUS);
 
-/// The number of different calls with `'now'` whose results are kept.
+/// The number of different calls with `'now'` whose results are cached within a command.
 const KEPT_CALLS_MAX: usize = 8;
 
-/// Functions that describe one node or reach outside the database, with their number of arguments.
+/// The functions that fail in a write, with their numbers of arguments. They describe one node, or
+/// reach outside the database.
 const REFUSED: [(&str, i32); 14] = [
     ("fts3_tokenizer", 1),
     ("fts3_tokenizer", 2),
@@ -54,14 +55,15 @@ const REFUSED: [(&str, i32); 14] = [
     ("total_changes", 0),
 ];
 
-/// A function for dates and times.
+/// The signature of one of SQLite's date and time functions.
 #[derive(Clone, Copy)]
 struct TimeFunction {
     name: &'static str,
     arguments: i32,
-    /// SQLite's function that computes it.
+    /// The name of the built-in function that computes the result.
     builtin: &'static str,
-    /// The position of the first time. A format may come before it, and modifiers after it.
+    /// The position of the first time argument. A format may come before it, and modifiers after
+    /// it.
     time_at: usize,
     times: usize,
 }
@@ -85,20 +87,21 @@ const TIME_FUNCTIONS: [TimeFunction; 10] = [
     },
 ];
 
-/// The replaced functions of one connection.
+/// The deterministic replacements for SQLite's time and random functions, on one connection.
 #[derive(Clone)]
 pub(crate) struct Functions {
     inputs: Arc<Mutex<Inputs>>,
     guard: Guard,
 }
 
-/// What the functions take from the present command.
+/// The time and the random seed of the running command, and the state derived from them.
 #[derive(Default)]
 struct Inputs {
     now_ms: u64,
     seed: [u8; 16],
     blocks_used: u64,
-    /// SQLite calls our functions again for each row, even with constant arguments.
+    /// The results of recent calls with `'now'`. SQLite calls our functions again for each row,
+    /// even with constant arguments.
     kept_calls: VecDeque<KeptCall>,
 }
 
@@ -159,7 +162,7 @@ impl Functions {
     fn random(&self) -> Value {
         let mut bytes = [0; 8];
         self.inputs().fill(&mut bytes);
-        // Like SQLite, avoid the number for which abs() fails.
+        // Like SQLite, avoid `i64::MIN`, for which `abs()` fails.
         Value::Integer(i64::from_le_bytes(bytes).max(-i64::MAX))
     }
 
@@ -173,14 +176,15 @@ impl Functions {
             _ => 1,
         };
 
-        // Hashing is slower than copying.
+        // Charge twice the usual cost per byte, because hashing is slower than copying.
         self.guard.charge(2 * length as u64 / BYTES_PER_STEP)?;
         let mut bytes = vec![0; length];
         self.inputs().fill(&mut bytes);
         Ok(Value::Blob(bytes.into()))
     }
 
-    /// Calls SQLite's function, with the time of the command for each way to say "now".
+    /// Calls a built-in date or time function, with the command's time in place of each way to say
+    /// "now".
     fn time(&self, function: TimeFunction, context: &Context<'_>) -> rusqlite::Result<Value> {
         let given = || (0..context.len()).map(|index| Value::from(context.get_raw(index)));
         let is_same = |call: &&KeptCall| {
@@ -254,8 +258,8 @@ impl Functions {
 }
 
 impl Inputs {
-    /// Takes the next blocks. Block `n` is SHA-256 of the seed and of `n` as 8 bytes in little
-    /// endian. This is part of the format of commands.
+    /// Fills `bytes` with the next pseudorandom blocks. Block `n` is the SHA-256 of the seed and of
+    /// `n` as 8 little-endian bytes. This is part of the format of commands.
     fn fill(&mut self, bytes: &mut [u8]) {
         for chunk in bytes.chunks_mut(32) {
             let hash = Sha256::new_with_prefix(self.seed);
@@ -288,7 +292,8 @@ impl TimeFunction {
     }
 }
 
-/// Whether SQLite's own function of this name may give each node another result.
+/// Whether writes replace the built-in function of this name, because its result may differ between
+/// nodes.
 pub(crate) fn is_replaced(name: &str) -> bool {
     matches!(name, "random" | "randomblob")
         || TIME_FUNCTIONS.iter().any(|function| function.name == name)
@@ -296,8 +301,9 @@ pub(crate) fn is_replaced(name: &str) -> bool {
         || math::is_inexact(name)
 }
 
-/// For an error that a function returns. SQLite would replace the code of one that has a message.
-/// A lack of memory would then look like an error of the statement.
+/// Removes the message from an error that an SQL function returns, unless its code is
+/// `SQLITE_ERROR`. SQLite would replace the code of an error that has a message, so running out of
+/// memory would look like an error of the statement.
 pub(crate) fn keep_code(error: rusqlite::Error) -> rusqlite::Error {
     match error {
         error if error.sqlite_extended_error_code() == Some(ffi::SQLITE_ERROR) => error,
@@ -306,7 +312,8 @@ pub(crate) fn keep_code(error: rusqlite::Error) -> rusqlite::Error {
     }
 }
 
-/// Compares as SQLite's functions do: in any case, also in a blob, and up to a zero byte.
+/// Whether `value` equals `word` for SQLite's time functions. They ignore letter case, accept
+/// blobs, and stop at a zero byte.
 fn is_word(value: &Value, word: &str) -> bool {
     let (ValueRef::Text(bytes) | ValueRef::Blob(bytes)) = value.as_sql() else {
         return false;

@@ -1,6 +1,7 @@
-//! Watches what the program's SQL does, and counts its steps.
+//! `SqlGuard`: enforces the authorizer's rules and the step limit on the application's SQL.
 //!
-//! The guard objects only to SQL that runs in [`Guard::watch`], so our own statements are free.
+//! The guard checks only SQL that runs in [`SqlGuard::run_guarded`], so our internal statements are
+//! exempt.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
@@ -17,13 +18,14 @@ use crate::functions::error_with_code;
 use crate::meter::{Meter, Shape};
 use crate::schema::OWN_PREFIX;
 
-/// SQLite reports its progress after this many steps.
+/// The number of steps between two calls of SQLite's progress handler.
 pub(crate) const STEPS_PER_REPORT: u16 = 1000;
 
-/// The table in which SQLite counts for `AUTOINCREMENT`.
+/// The table in which SQLite stores the counters for `AUTOINCREMENT`.
 pub(crate) const SEQUENCE_TABLE: &str = "sqlite_sequence";
 
-/// Tables that describe one node, or whose rows take effect only at a restart.
+/// SQLite's tables that a write must not name: they describe one node, or their rows take effect
+/// only at a restart.
 const NODE_TABLES: [&str; 9] = [
     "dbstat",
     "sqlite_dbpage",
@@ -36,14 +38,14 @@ const NODE_TABLES: [&str; 9] = [
     "sqlite_temp_schema",
 ];
 
-/// What a connection is for.
+/// Whether a connection applies writes or serves queries.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Role {
     Writer,
     Reader,
 }
 
-/// The guard of one connection.
+/// The state that the authorizer, progress handler and update hook of one connection share.
 #[derive(Clone, Default)]
 pub(crate) struct Guard(Arc<Mutex<State>>);
 
@@ -51,7 +53,8 @@ pub(crate) struct Guard(Arc<Mutex<State>>);
 struct State {
     is_watching: bool,
     meter: Meter,
-    /// The first objection to the watched SQL. SQLite's own error would not give the reason.
+    /// The guard's first reason to reject the guarded SQL. SQLite's own error would not give the
+    /// reason.
     objection: Option<Rejection>,
     authorizer: Authorizer,
 }
@@ -60,7 +63,7 @@ impl Guard {
     pub(crate) fn install(connection: &mut Connection, role: Role) -> rusqlite::Result<Self> {
         connection.set_db_config(DbConfig::SQLITE_DBCONFIG_DEFENSIVE, true)?;
         connection.set_limit(Limit::SQLITE_LIMIT_ATTACHED, 0)?;
-        // Otherwise, a misspelled name in double quotes would be a string.
+        // Disable double-quoted strings, or a misspelled identifier would become a string literal.
         connection.set_db_config(DbConfig::SQLITE_DBCONFIG_DQS_DDL, false)?;
         connection.set_db_config(DbConfig::SQLITE_DBCONFIG_DQS_DML, false)?;
 
@@ -77,7 +80,8 @@ impl Guard {
         // After the largest rowid, SQLite would choose further ones at random.
         let observer = guard.clone();
         connection.update_hook(Some(move |_: Action, _: &str, table: &str, rowid: i64| {
-            // SQLite's own inserts into this table do not pass the hook, so they need space.
+            // SQLite's internal inserts into `sqlite_sequence` bypass this hook, so half of its
+            // rowids are reserved for them.
             let is_sequence = table.eq_ignore_ascii_case(SEQUENCE_TABLE);
             if rowid == i64::MAX || (is_sequence && rowid > i64::MAX / 2) {
                 observer.object(out_of_rowids());
@@ -86,8 +90,9 @@ impl Guard {
         Ok(guard)
     }
 
-    /// Runs SQL of the program, and takes its steps from `steps_left`. The outer error is an
-    /// objection of the guard. The SQL may then have succeeded, and must be undone.
+    /// Runs the application's SQL under the guard, and deducts its steps from `steps_left`. The
+    /// outer error is the guard's rejection. The SQL may have succeeded anyway, and must then be
+    /// undone.
     pub(crate) fn watch<T>(
         &self,
         steps_left: &mut u64,
@@ -96,7 +101,7 @@ impl Guard {
         self.watch_weighted(1, steps_left, run)
     }
 
-    /// Like [`watch`](Self::watch), but each step of SQLite counts `weight` times.
+    /// Like [`run_guarded`](Self::run_guarded), but each step of SQLite counts `weight` times.
     pub(crate) fn watch_weighted<T>(
         &self,
         weight: u64,
@@ -120,7 +125,7 @@ impl Guard {
         }
     }
 
-    /// Notes the [shape](Self::shape) of the statement that `prepare` compiles.
+    /// Calls `prepare`, and records the [shape](Self::shape) of the statement that it compiles.
     pub(crate) fn observe<T>(&self, prepare: impl FnOnce() -> T) -> T {
         self.state().meter.shape = Shape::default();
         self.state().authorizer.is_preparing = true;
@@ -137,7 +142,8 @@ impl Guard {
         self.state().meter.deadline = deadline;
     }
 
-    /// Takes steps for the work of a function, which has to return the error.
+    /// Charges steps for the work of an SQL function. Beyond the limit, it returns an error that
+    /// the function must pass on to SQLite.
     pub(crate) fn charge(&self, steps: u64) -> rusqlite::Result<()> {
         if self.state().charge(steps) {
             return Err(error_with_code(rusqlite::ffi::SQLITE_ERROR));
@@ -145,22 +151,22 @@ impl Guard {
         Ok(())
     }
 
-    /// Rejects the SQL that is being watched.
+    /// Rejects the guarded SQL that is running. Only the first rejection is kept.
     pub(crate) fn object(&self, objection: Rejection) {
         self.state().objection.get_or_insert(objection);
     }
 
-    /// The change that was prepared since the last call.
+    /// Takes the schema change of the statements that were prepared since the last call.
     pub(crate) fn take_schema_change(&self) -> Option<SchemaChange> {
         self.state().authorizer.schema_change.take()
     }
 
-    /// The change that was prepared since [`take_schema_change`](Self::take_schema_change).
+    /// The schema change that was prepared since [`take_schema_change`](Self::take_schema_change).
     pub(crate) fn schema_change(&self) -> Option<SchemaChange> {
         self.state().authorizer.schema_change.clone()
     }
 
-    /// `access` must run no SQL.
+    /// Calls `access` with the authorizer. `access` must run no SQL, because the guard is locked.
     pub(crate) fn authorizer<T>(&self, access: impl FnOnce(&mut Authorizer) -> T) -> T {
         access(&mut self.state().authorizer)
     }
@@ -171,12 +177,12 @@ impl Guard {
 }
 
 impl State {
-    /// Returns whether SQLite has to stop.
+    /// Charges the steps since SQLite's last progress report. Returns whether SQLite has to stop.
     fn count_steps(&mut self) -> bool {
         self.charge(u64::from(STEPS_PER_REPORT) * self.meter.weight)
     }
 
-    /// Returns whether SQLite has to stop.
+    /// Deducts `steps` from the budget of the guarded SQL. Returns whether SQLite has to stop.
     fn charge(&mut self, steps: u64) -> bool {
         if self.is_watching
             && let Err(objection) = self.meter.charge(steps)
@@ -215,7 +221,7 @@ impl State {
     }
 }
 
-/// Refuses a write that names a table whose rows differ between nodes.
+/// Rejects a write that names a table whose rows differ between nodes.
 ///
 /// This looks at the words of the text, because the authorizer is not asked about every use of a
 /// table: not about `REFERENCES`, `RENAME TO` or the columns of `USING`. SQL has no way to spell
@@ -244,8 +250,8 @@ pub(crate) fn check_text(sql: &str) -> Result<(), Rejection> {
     }
 }
 
-/// Refuses columns that SQLite has named at random. It numbers equal names from `x:1` to `x:4`, and
-/// draws all further numbers.
+/// Rejects a statement with columns that SQLite has named at random. SQLite numbers duplicate names
+/// from `x:1` to `x:4`, and uses random numbers for further duplicates.
 pub(crate) fn check_column_names(statement: &rusqlite::Statement<'_>) -> Result<(), Rejection> {
     let names = (0..statement.column_count()).filter_map(|index| statement.column_name(index).ok());
     let mut exhausted = Vec::new();
@@ -253,7 +259,11 @@ pub(crate) fn check_column_names(statement: &rusqlite::Statement<'_>) -> Result<
     for (name, number) in names.filter_map(|name| name.rsplit_once(':')) {
         match number.parse::<u32>() {
             Ok(4) => exhausted.push(name),
-            Ok(_) if exhausted.iter().any(|it| it.eq_ignore_ascii_case(name)) => {
+            Ok(_)
+                if exhausted
+                    .iter()
+                    .any(|other| other.eq_ignore_ascii_case(name)) =>
+            {
                 let why = "more than five columns have the same name, so SQLite would rename them \
                            at random; name them with AS";
                 return Err(Rejection::Refused(why.into()));
@@ -273,7 +283,8 @@ fn out_of_rowids() -> Rejection {
     Rejection::Limit(format!("a rowid must be less than {}", i64::MAX))
 }
 
-/// Whether the node has to learn of this error, even if the statement is rejected anyway.
+/// Whether the error is a failure of this node, such as corruption or an I/O error. It must be
+/// reported even if the guard rejects the statement.
 fn is_broken(error: &rusqlite::Error) -> bool {
     use ErrorCode::{DatabaseCorrupt, NotADatabase, OutOfMemory, SystemIoFailure};
 

@@ -1,4 +1,4 @@
-//! The handle through which a program uses its database.
+//! `Sqlite`: the handle through which an application reads and writes the replicated database.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -22,10 +22,10 @@ use crate::params::evaluate;
 use crate::reader::{Limits, Reader, select};
 use crate::{Error, Executed, Extensions, Params, Statement, migration, quota, release, schema};
 
-/// Takes a few seconds.
+/// The default step limit of a request. This many steps take a few seconds.
 const DEFAULT_STEPS_MAX: u32 = 100_000_000;
 
-/// How long a refused migration waits for the members to compare their states.
+/// How long `migrate` waits for a divergence check, after it has found mixed SQLite versions.
 const COMPARISON_TIMEOUT: Duration = Duration::from_secs(1);
 /// The pause between attempts to enable the extensions.
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
@@ -46,7 +46,7 @@ pub struct Sqlite {
     limits: Limits,
 }
 
-/// Starting, and settings.
+/// Starting a node, setting limits, and saving backups.
 impl Sqlite {
     /// Starts this node, and waits until the cluster is ready. For a new cluster, that is when all
     /// nodes in [`NodeConfig::cluster`] have been started and have elected a leader. With
@@ -132,9 +132,9 @@ impl Sqlite {
         }
     }
 
-    /// Returns a handle whose requests may take this many steps of SQLite's virtual machine. They
-    /// are counted in thousands, and equally on all nodes. Each row takes several steps. The default
-    /// is 100 million. All other writes wait while a write runs.
+    /// Returns a handle whose requests may take this many steps of SQLite's virtual machine. Steps
+    /// are counted in thousands, and equally on all nodes. Each row takes several steps. The
+    /// default is 100 million. All other writes wait while a write runs.
     ///
     /// In a write, long values cost further steps: in functions such as `LIKE` and `replace`, in
     /// recursive statements, and as parameters that are not just stored.
@@ -201,7 +201,7 @@ impl Sqlite {
     }
 }
 
-/// Writes.
+/// Writes, which are replicated through the Raft log.
 impl Sqlite {
     /// Runs one statement on all nodes, exactly once.
     ///
@@ -275,13 +275,16 @@ impl Sqlite {
     async fn check_sqlite_versions(&self, number: u32) -> Result<(), Error> {
         let checked = release::check_sqlite(number, &self.node.releases().await?);
         if checked.is_err() {
-            // Earlier writes may have differed. The members report that themselves, also later.
+            // With mixed versions, earlier writes may have diverged, so start a divergence check.
+            // Its result is ignored, because the members report divergence themselves, even after
+            // the timeout.
             let _ = self.timeout(COMPARISON_TIMEOUT).compare_states().await;
         }
         checked
     }
 
-    /// Returns the members that hold this back, with their releases. It might stop them.
+    /// Enables this node's extensions for writes, unless some members have different extensions,
+    /// which enabling might stop. Returns those members, with their releases.
     async fn enable_extensions(&self) -> Result<BTreeMap<NodeId, String>, Error> {
         let names = self.extensions.names();
         if names.is_empty() || names.is_subset(&self.read(schema::extensions).await?) {
@@ -315,7 +318,7 @@ impl Sqlite {
     }
 }
 
-/// Reads. They run on this node, on other threads and beside the writes.
+/// Reads. They run on this node, on separate threads and concurrently with writes.
 impl Sqlite {
     /// Runs a query, and converts each row with `map`. The query is linearizable: it sees all
     /// writes that were acknowledged on any node before this call.
@@ -431,7 +434,7 @@ impl Sqlite {
         condition: impl Fn(&Connection) -> rusqlite::Result<bool> + Send + Sync + 'static,
     ) -> Result<(), Error> {
         let limits = self.limits;
-        // An error of the query ends the wait too, but is no failure of the database.
+        // An error of the query ends the wait too, but must not count as a database failure.
         let (failed, failure) = mpsc::channel();
         let is_over = move |reader: &Reader| match reader.read(limits, &condition)? {
             Ok(is_met) => Ok(is_met),
@@ -446,7 +449,7 @@ impl Sqlite {
     }
 }
 
-/// The node and its cluster.
+/// Status and control of the node and its cluster.
 impl Sqlite {
     /// Controls the node and its cluster: membership changes, leadership transfer, and more.
     #[must_use]
@@ -471,7 +474,7 @@ impl Sqlite {
                 Err(Error::Node(NodeError::NotApplied(_) | NodeError::Unknown(_))) => {
                     tokio::time::sleep(RETRY_PAUSE).await;
                 }
-                // Another error, such as a full disk, must not keep the program from reading.
+                // Another error, such as a full disk, must not keep the application from reading.
                 _ => return Ok(()),
             }
         }
@@ -531,7 +534,8 @@ impl AsRef<NodeControl> for Sqlite {
     }
 }
 
-/// SQLite's generator is a stream cipher with a key from the operating system.
+/// Returns a secure random seed for a command. It comes from SQLite's generator, which is a stream
+/// cipher with a key from the operating system.
 fn random_seed() -> rusqlite::Result<[u8; 16]> {
     let seed = evaluate("SELECT randomblob(16)", [])?;
     Ok(FromSql::column_result(seed.as_sql())?)

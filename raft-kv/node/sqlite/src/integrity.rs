@@ -1,8 +1,8 @@
-//! Tells damage of a disk from the inconsistencies that SQL can cause.
+//! Distinguishes disk corruption from the inconsistent indexes that SQL can cause.
 //!
-//! SQLite calls both corruption. But an expression can have another value for a stored row than it
-//! had for the inserted one, and a program can give FTS5 other text than its table has. That
-//! happens on all nodes, so the files of another member would not help.
+//! SQLite reports both as corruption. But an expression can have another value for a stored row
+//! than it had for the inserted one, and an application can give FTS5 other text than its table
+//! has. That happens on all nodes, so the files of another member would not help.
 
 use raft_node::database::Fault;
 use rusqlite::{Connection, ffi};
@@ -12,14 +12,14 @@ use crate::scan::quote;
 use crate::schema;
 use crate::tokens::tokens;
 
-/// Begins what SQLite finds in pages and b-trees, which it checks first.
+/// The prefix of `integrity_check`'s findings about pages and b-trees, which it checks first.
 const STRUCTURE_PREFIX: &str = "*** in database";
 
-/// Reads the whole database. Returns the tables that are inconsistent in a way that SQL can cause.
-/// This outdates the prepared statements of the connection.
+/// Checks the integrity of the whole database. Returns the tables that are inconsistent in a way
+/// that SQL can cause. This invalidates the prepared statements of the connection.
 ///
 /// # Errors
-/// [`Fault::Damaged`] for anything else that SQLite finds.
+/// [`Fault::Corrupt`] for anything else that SQLite finds.
 pub(crate) fn check(connection: &Connection) -> Result<Vec<String>, Failure> {
     // A CHECK that depends on the time may be false by now.
     connection.execute_batch("PRAGMA ignore_check_constraints = ON")?;
@@ -28,14 +28,15 @@ pub(crate) fn check(connection: &Connection) -> Result<Vec<String>, Failure> {
     tables
 }
 
-/// Looks for damage that explains the corruption that a write has met.
+/// Looks for disk corruption after SQLite has reported corruption for a write, and fails if it
+/// finds any.
 pub(crate) fn check_after(connection: &Connection, failure: &Failure) -> Result<(), Failure> {
     if failure.code != Some(ffi::SQLITE_CORRUPT_VTAB) {
         return check(connection).map(drop);
     }
 
-    // A forgotten 'rebuild' lets each write fail, so this leaves out the tables that may need
-    // one. It reads all other tables of FTS5.
+    // Check only the FTS5 tables that SQL cannot make inconsistent. The others may need a
+    // 'rebuild', and fail each write until then.
     for table in schema::virtual_tables(connection)? {
         if !may_disagree_with_text(connection, &table)?
             && let Some(finding) = findings(connection, &quote(&table))?.first()
@@ -56,7 +57,7 @@ pub(crate) fn can_sql_corrupt_fts5(connection: &Connection) -> rusqlite::Result<
     Ok(false)
 }
 
-/// The message for a statement that has met corruption in a database without damage.
+/// The error message for a statement that has hit an inconsistent index, without disk corruption.
 pub(crate) fn advice(failure: &Failure) -> String {
     format!(
         "{failure}; an index does not agree with its table. Run REINDEX, or the command 'rebuild' \
@@ -88,14 +89,15 @@ fn inconsistent_tables(connection: &Connection) -> Result<Vec<String>, Failure> 
         }
     }
 
-    // Then the finding is about a table of the node.
+    // If no table of the content has a finding, one of our internal tables is corrupt.
     if inconsistent.is_empty() {
         return Err(damaged(&first));
     }
     Ok(inconsistent)
 }
 
-/// `argument` is a table, or the most findings for all tables.
+/// Returns the findings of `PRAGMA integrity_check`. `argument` is a table name, or the maximum
+/// number of findings for all tables.
 fn findings(connection: &Connection, argument: &str) -> Result<Vec<String>, Failure> {
     let mut findings = Vec::new();
     let mut collect = || -> rusqlite::Result<()> {
@@ -122,11 +124,12 @@ pub(crate) fn is_of_virtual_table(error: &rusqlite::Error) -> bool {
 }
 
 fn can_sql_cause(connection: &Connection, table: &str, finding: &str) -> rusqlite::Result<bool> {
-    // Also stored ones: each UPDATE computes them again, but may leave their indexes as they are.
+    // Stored generated columns count too: each `UPDATE` computes them again, but may leave their
+    // indexes as they are.
     let generated = "SELECT 1 FROM pragma_table_xinfo(?) WHERE hidden >= 2";
     let has_generated_columns = connection.prepare(generated)?.exists([table])?;
 
-    // The column -2 is an expression.
+    // In an index, the column id -2 stands for an expression.
     let indexes = "
         SELECT name, partial OR EXISTS (
             SELECT 1 FROM pragma_index_xinfo(list.name)
@@ -163,11 +166,11 @@ fn may_deletion_change_own_table(connection: &Connection, table: &str) -> rusqli
     connection.prepare(select)?.exists([table])
 }
 
-/// Whether this is a table of FTS5 whose index SQL can make differ from its text.
+/// Whether `table` is an FTS5 table whose index SQL can make inconsistent with its text.
 fn may_disagree_with_text(connection: &Connection, table: &str) -> rusqlite::Result<bool> {
     if !schema::virtual_tables(connection)?
         .iter()
-        .any(|it| it == table)
+        .any(|name| name == table)
     {
         return Ok(false);
     }
@@ -178,7 +181,7 @@ fn may_disagree_with_text(connection: &Connection, table: &str) -> rusqlite::Res
         return Ok(true);
     }
 
-    // With the option `content`, which may be abbreviated, it does not keep its text.
+    // With the option `content`, which may be abbreviated, an FTS5 table does not store its text.
     let select = "SELECT lower(sql) FROM sqlite_schema WHERE type = 'table' AND name = ?";
     let sql: String = connection.query_row(select, [table], |row| row.get(0))?;
     let mut pairs = tokens(&sql).zip(tokens(&sql).skip(1));

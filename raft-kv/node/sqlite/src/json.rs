@@ -1,7 +1,7 @@
-//! Measures the text of a JSON value, for the price of `json_pretty`.
+//! Measures the nesting depth of JSON text, for the step cost of `json_pretty`.
 
-/// How deeply arrays and objects are nested. None for the comments and single quotes of JSON5, which
-/// could hide that.
+/// Returns how deeply arrays and objects are nested. Returns `None` if the text has JSON5 comments
+/// or single quotes, which could hide the real depth.
 pub(crate) fn depth(text: &[u8]) -> Option<u64> {
     let mut deepest = 0;
     let mut depth = 0_u64;

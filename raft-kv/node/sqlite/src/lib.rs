@@ -30,7 +30,7 @@
 //! - `raft-kv/node/GUIDE.md`, which is also the module `guide` of raft-node
 #![warn(missing_debug_implementations)]
 
-// What programs use.
+// The public API.
 mod error;
 mod extensions;
 mod file;
@@ -39,10 +39,10 @@ mod params;
 mod release;
 mod statement;
 
-// What the log contains.
+// The format of commands in the Raft log.
 mod command;
 
-// What each node does with its file.
+// The state machine: how each node applies commands to its SQLite file, and reads the file.
 mod authorizer;
 mod engine;
 mod failure;
@@ -60,7 +60,7 @@ mod tokens;
 mod wal;
 mod writer;
 
-// What keeps a write from stopping all nodes.
+// The limits and checks that keep a write from stopping all nodes.
 mod integrity;
 mod json;
 mod meter;

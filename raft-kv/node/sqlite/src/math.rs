@@ -1,7 +1,7 @@
-//! SQLite's mathematical functions. They are defined here, because only some of its builds have them.
+//! SQLite's mathematical functions. They are defined here, because some builds of SQLite lack them.
 //!
-//! Writes have the *exact* ones, for which IEEE 754 fixes each bit of the result. The last digits of
-//! the others depend on the system's C library.
+//! Writes may use only the *exact* functions, for which IEEE 754 fixes each bit of the result. The
+//! last digits of the *inexact* functions depend on the system's C library.
 
 use std::f64::consts::PI;
 
@@ -50,7 +50,7 @@ pub(crate) fn is_inexact(name: &str) -> bool {
     inexact().any(|(inexact, _)| inexact == name)
 }
 
-/// The names, each with its number of arguments.
+/// The names of the inexact functions, each with its number of arguments.
 fn inexact() -> impl Iterator<Item = (&'static str, i32)> {
     let unary = INEXACT_UNARY.iter().map(|(name, _)| (*name, 1));
     unary.chain(INEXACT_BINARY.iter().map(|(name, _)| (*name, 2)))
@@ -66,7 +66,8 @@ pub(crate) fn install_inexact(connection: &Connection) -> Result<()> {
     Ok(())
 }
 
-/// Lets the calls fail that the authorizer does not hear of, such as in a default.
+/// Replaces the inexact functions with stubs that fail. This catches the calls that the authorizer
+/// does not see, such as in a column default.
 pub(crate) fn refuse_inexact(connection: &Connection) -> Result<()> {
     for (name, arguments) in inexact() {
         connection.create_scalar_function(name, arguments, FunctionFlags::SQLITE_UTF8, |_| {
@@ -89,7 +90,7 @@ pub(crate) fn install_exact(connection: &Connection) -> Result<()> {
     define(connection, "mod", |[x, y]| x % y)
 }
 
-/// An integer stays an integer.
+/// Defines an SQL function that rounds a real number, and returns an integer unchanged.
 fn define_rounding(connection: &Connection, name: &str, round: fn(f64) -> f64) -> Result<()> {
     connection.create_scalar_function(name, 1, PURE, move |context| {
         Ok(match number(context.get_raw(0))? {
@@ -100,7 +101,7 @@ fn define_rounding(connection: &Connection, name: &str, round: fn(f64) -> f64) -
     })
 }
 
-/// SQLite turns a result of NaN into NULL.
+/// Defines an SQL function of `N` real numbers. SQLite turns a result of NaN into NULL.
 fn define<const N: usize>(
     connection: &Connection,
     name: &str,
@@ -123,13 +124,14 @@ fn positive(x: f64) -> f64 {
     if x > 0.0 { x } else { f64::NAN }
 }
 
-/// NULL unless the value is a number, or a text that consists of one.
+/// Converts a value to a number. Returns NULL unless the value is a number, or a text that consists
+/// of one.
 fn number(value: ValueRef<'_>) -> Result<Value> {
     match value {
         ValueRef::Null | ValueRef::Blob(_) => Ok(Value::Null),
         ValueRef::Integer(_) | ValueRef::Real(_) => Ok(value.into()),
         ValueRef::Text(_) => {
-            // The comparison converts the text only if nothing of it is left over.
+            // The comparison holds only if the whole text is a number.
             let convert = "SELECT CASE WHEN CAST(?1 AS NUMERIC) = ?1 THEN ?1 * 1 END";
             evaluate(convert, [parameter(value)]).map_err(keep_code)
         }

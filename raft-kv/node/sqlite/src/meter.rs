@@ -1,4 +1,4 @@
-//! Counts the work of the program's SQL, and says when it is too much.
+//! Counts the steps of the application's SQL, and enforces the step limit and the timeout of reads.
 
 use std::time::Instant;
 
@@ -6,22 +6,25 @@ use rusqlite::hooks::AuthAction;
 
 use crate::command::Rejection;
 
-/// The most `SELECT`s in a write, with those of its views and triggers. SQLite recurses over them.
+/// The most `SELECT`s in a statement, including its views and triggers. SQLite recurses over them.
 const SELECTS_MAX: u32 = 20_000;
-/// Well below the 1,000 levels that SQLite allows.
+/// The most `SELECT`s with which a statement is certainly well below SQLite's limit of 1,000
+/// nesting levels.
 const SHALLOW_SELECTS_MAX: u32 = 300;
 
-/// The meter of one connection.
+/// The remaining steps and time of the SQL that runs on one connection.
 pub(crate) struct Meter {
     pub(crate) steps_left: u64,
-    /// How often each step of SQLite counts.
+    /// How many times each step of SQLite counts towards the step limit.
     pub(crate) weight: u64,
-    /// Only a read has one, because nodes would reach it at different points of a write.
+    /// The time at which a read is interrupted. A write has no deadline, because nodes would reach
+    /// it at different steps.
     pub(crate) deadline: Option<Instant>,
     pub(crate) shape: Shape,
 }
 
-/// What SQLite has compiled for a statement. For one from the cache, that is nothing.
+/// The properties of a statement that were observed while SQLite compiled it. A cached statement is
+/// not compiled again, so it has the default shape.
 #[derive(Clone, Copy, Default)]
 pub(crate) struct Shape {
     pub(crate) is_recursive: bool,
@@ -59,7 +62,8 @@ impl Meter {
         Err(Rejection::Limit(why.into()))
     }
 
-    /// Notes what SQLite is about to compile.
+    /// Records an action that SQLite is about to compile in the statement's shape. Fails if the
+    /// statement has too many `SELECT`s.
     pub(crate) fn observe(
         &mut self,
         action: AuthAction<'_>,
@@ -71,7 +75,8 @@ impl Meter {
             AuthAction::Insert { table_name }
             | AuthAction::Update { table_name, .. }
             | AuthAction::Delete { table_name } => {
-                self.shape.writes_virtual_table |= virtual_tables.iter().any(|it| it == table_name);
+                self.shape.writes_virtual_table |=
+                    virtual_tables.iter().any(|name| name == table_name);
             }
             _ => {}
         }
@@ -90,7 +95,7 @@ impl Shape {
         self.selects > SHALLOW_SELECTS_MAX
     }
 
-    /// Whether the statement would run in the same way if its shape were unknown.
+    /// Whether the statement may be cached: it must run in the same way when its shape is unknown.
     pub(crate) fn may_be_cached(self) -> bool {
         !self.is_recursive && !self.may_be_deep()
     }

@@ -2,7 +2,7 @@
 //!
 //! Some take time in proportion to the product of their arguments' lengths, and others make a large
 //! value from small ones. SQLite's own function still computes each result, in an empty database.
-//! The prices decide which commands fail, so they are part of the format of commands.
+//! The step costs decide which commands fail, so they are part of the format of commands.
 
 use std::sync::{Arc, Mutex, PoisonError};
 
@@ -20,12 +20,13 @@ use crate::{json, to_sql};
 const STEPS_PER_CALL: u64 = 10;
 /// Reading, writing or comparing this number of bytes takes about as long as a step.
 pub(crate) const BYTES_PER_STEP: u64 = 32;
-/// Marks text as JSON, so that other functions do not quote it.
+/// SQLite's subtype that marks text as JSON, so that other functions do not quote it.
 const JSON_SUBTYPE: u32 = b'J' as u32;
 
 const JSON_DEPTH_MAX: u64 = 1000;
 
-/// The name, the number of arguments or -1 for any, and the kind of work.
+/// The metered functions, each with its name, its number of arguments (-1 for any) and its cost
+/// model.
 const FUNCTIONS: [(&str, i32, Kind); 16] = [
     ("like", 2, Kind::Pattern(b'%')),
     ("like", 3, Kind::Pattern(b'%')),
@@ -45,7 +46,7 @@ const FUNCTIONS: [(&str, i32, Kind); 16] = [
     ("zeroblob", 1, Kind::Linear),
 ];
 
-/// What a function does beside reading its arguments and writing its result.
+/// The work that a function does in addition to reading its arguments and writing its result.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Kind {
     /// Tries the pattern after this wildcard at each position of the second argument.
@@ -56,7 +57,8 @@ enum Kind {
     CharacterSet,
     /// Looks for each key of the second argument among all others.
     Patch,
-    /// Indents each line for each level. Before SQLite 3.55, it checks the length only at the end.
+    /// Indents each line of JSON once per nesting level. Before 3.55, SQLite checks the length of
+    /// the result only at the end.
     Indent,
     Linear,
 }
@@ -64,7 +66,7 @@ enum Kind {
 pub(crate) fn install(connection: &Connection, guard: &Guard) -> rusqlite::Result<()> {
     let empty = Connection::open_in_memory()?;
     empty.set_limit(Limit::SQLITE_LIMIT_LENGTH, VALUE_BYTES_MAX)?;
-    // The encoding decides which text a blob is.
+    // Use the database's encoding, which decides how a blob is converted to text.
     let encoding: String = connection.query_row("PRAGMA encoding", [], |row| row.get(0))?;
     empty.pragma_update(None, "encoding", encoding)?;
     let empty = Arc::new(Mutex::new(empty));
@@ -92,15 +94,17 @@ pub(crate) fn install(connection: &Connection, guard: &Guard) -> rusqlite::Resul
 }
 
 impl Kind {
-    /// The price of the worst case. Short patterns and sets cost nothing extra, because ordinary
-    /// texts are far from that case.
+    /// The worst-case step cost of a call. Short patterns and character sets cost nothing extra,
+    /// because ordinary texts are far from the worst case.
     fn steps(self, context: &Context<'_>) -> u64 {
         let argument = |index| context.get_raw(index);
         let size = |index| length(argument(index));
 
         let comparisons = match self {
             Self::Pattern(wildcard) => {
-                let rest = bytes(argument(0)).iter().skip_while(|&&it| it != wildcard);
+                let rest = bytes(argument(0))
+                    .iter()
+                    .skip_while(|&&byte| byte != wildcard);
                 size(1) * (rest.count() as u64).saturating_sub(64)
             }
             Self::Search => size(0).saturating_sub(size(1)) * (size(1) / 64),
@@ -128,7 +132,7 @@ fn call(empty: &Connection, name: &str, context: &Context<'_>) -> rusqlite::Resu
     })
 }
 
-/// At least the number of keys in JSON or JSONB.
+/// An upper bound on the number of keys in JSON or JSONB.
 fn keys_max(json: ValueRef<'_>) -> u64 {
     match json {
         ValueRef::Text(text) => text.iter().filter(|&&byte| byte == b':').count() as u64,
@@ -136,7 +140,7 @@ fn keys_max(json: ValueRef<'_>) -> u64 {
     }
 }
 
-/// At least the number of bytes with which `json_pretty` indents its lines.
+/// An upper bound on the number of bytes with which `json_pretty` indents its lines.
 fn indentation_max(context: &Context<'_>) -> u64 {
     let count = |signs: &[u8]| match context.get_raw(0) {
         ValueRef::Text(text) => text.iter().filter(|byte| signs.contains(byte)).count() as u64,

@@ -1,4 +1,5 @@
-//! What only a migration may contain, and when a node may run one.
+//! The rules for schema migrations: which additional statements they may contain, and when a node
+//! may run one.
 
 use raft_node::database::Fault;
 use rusqlite::Connection;
@@ -9,8 +10,8 @@ use crate::guard;
 use crate::scan::quote;
 use crate::tokens::{keyword, tokens};
 
-/// These pragmas change no content. The node has its own settings, and checks the foreign keys at
-/// the end of each migration.
+/// The pragmas that are skipped in a migration, because they change no content. The node has its
+/// own settings, and checks the foreign keys at the end of each migration.
 const SKIPPED_PRAGMAS: [&str; 13] = [
     "auto_vacuum",
     "busy_timeout",
@@ -27,13 +28,16 @@ const SKIPPED_PRAGMAS: [&str; 13] = [
     "wal_checkpoint",
 ];
 
-/// Whether two scripts differ at most by what a checkout or an editor does by itself.
+/// Whether two scripts are equal, ignoring line endings, a byte order mark and surrounding
+/// whitespace, which a checkout or an editor may change.
 pub(crate) fn is_same(one: &str, other: &str) -> bool {
-    let [one, other] = [one, other].map(|it| it.trim_start_matches('\u{feff}').trim().lines());
+    let [one, other] =
+        [one, other].map(|script| script.trim_start_matches('\u{feff}').trim().lines());
     one.eq(other)
 }
 
-/// Like [`guard::check_text`], but comments are free. A migration uses no cached statements.
+/// Like [`sql_guard::check_reserved_names`], but ignores comments. That is safe, because a
+/// migration uses no cached statements.
 pub(crate) fn check_text(script: &str) -> Result<(), Rejection> {
     // SQLite ends the text at a zero byte, even in a comment.
     if script.contains('\0') {
@@ -53,10 +57,10 @@ pub(crate) fn runs_pragma(name: &str) -> bool {
 pub(crate) fn skips_pragma(name: &str) -> bool {
     SKIPPED_PRAGMAS
         .iter()
-        .any(|it| it.eq_ignore_ascii_case(name))
+        .any(|pragma| pragma.eq_ignore_ascii_case(name))
 }
 
-/// Whether a prepared statement is left out. A migration is one transaction anyway, and `ANALYZE`
+/// Whether a migration skips this statement. A migration is one transaction anyway, and `ANALYZE`
 /// and `VACUUM` change no content.
 pub(crate) fn skips(statement: &str) -> bool {
     match keyword(statement).as_str() {
@@ -66,8 +70,9 @@ pub(crate) fn skips(statement: &str) -> bool {
     }
 }
 
-/// Only one version of SQLite runs a migration, because another one may accept other syntax. A node
-/// that has missed it, and has another version, fetches the result as if its files were damaged.
+/// Fails unless this node has the SQLite version for which the migration was proposed, because
+/// another version may accept other syntax. The failure counts as corruption, so that the node
+/// fetches the database from a member that has run the migration.
 pub(crate) fn check_version(number: u32, wanted: &str, own: &str) -> Result<(), Failure> {
     if wanted == own {
         return Ok(());
@@ -79,14 +84,15 @@ pub(crate) fn check_version(number: u32, wanted: &str, own: &str) -> Result<(), 
     Err(Failure::new(Fault::Damaged, why))
 }
 
-/// A restart would lose them, so none may outlast its migration.
+/// Drops all temporary tables, views and triggers. None may outlast its migration, because a
+/// restart would lose it.
 pub(crate) fn drop_temporary_objects(connection: &Connection) -> rusqlite::Result<()> {
     let select = "SELECT type, name FROM sqlite_temp_schema WHERE type != 'index'";
     let mut select = connection.prepare(select)?;
     let objects = select.query_map([], |row| row.try_into())?;
 
     for (kind, name) in objects.collect::<rusqlite::Result<Vec<(String, String)>>>()? {
-        // A trigger may have gone with its table.
+        // A trigger may already have been dropped with its table.
         connection.execute_batch(&format!("DROP {kind} IF EXISTS temp.{}", quote(&name)))?;
     }
     Ok(())

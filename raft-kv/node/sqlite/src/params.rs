@@ -1,4 +1,4 @@
-//! Converts the parameters of a statement to values that can be sent.
+//! `Params`: converts the parameters of a statement to values that can be stored in a command.
 
 use std::cell::OnceCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -27,7 +27,7 @@ pub struct Params {
 }
 
 impl Params {
-    /// No parameters.
+    /// Creates an empty list of parameters.
     #[must_use]
     pub fn new() -> Self {
         Self {
@@ -152,7 +152,8 @@ macro_rules! from_tuples {
 
 from_tuples!(A B C D E F G H I J K L M N O P);
 
-/// `ToSql` gives its value only to SQLite, so this asks SQLite to return it.
+/// Converts a `ToSql` to our `Value`. The trait gives its value only to SQLite, so this selects the
+/// value back from SQLite.
 fn convert(value: &dyn ToSql) -> rusqlite::Result<Value> {
     evaluate("SELECT ?", [value])
 }

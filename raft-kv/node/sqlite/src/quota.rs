@@ -1,10 +1,12 @@
-//! Refuses a command that lets the content grow beyond its quota.
+//! The storage quota: rejects a command that would grow the tables and indexes beyond their size
+//! limit.
 //!
-//! The *content* is the pages of the program's tables and indexes. Their number is equal on all
+//! The *content* is the pages of the application's tables and indexes. Their number is equal on all
 //! nodes. The size of the file is not: it also has free pages, and records that depend on batches.
 //!
 //! While the whole file fits in the quota, so does the content. Then SQLite's own limit for the
-//! file is enough, and costs nothing. A command that reaches it is repeated with an [`Allowance`].
+//! file is enough, and costs nothing. A command that reaches that limit is retried with exact
+//! [`PageLimits`].
 
 use std::cell::Cell;
 use std::path::Path;
@@ -16,17 +18,19 @@ use crate::failure::Abort;
 use crate::tokens::{keyword, tokens};
 use crate::wal::PAGE_BYTES;
 
-/// The highest limit that SQLite accepts.
+/// The highest `max_page_count` that SQLite accepts.
 const PAGES_MAX: u64 = 0xffff_fffe;
-/// SQLite never uses this page, because it locks bytes in it.
+/// The number of the lock-byte page, in which SQLite never stores data.
 const LOCK_PAGE: u64 = (1 << 30) / PAGE_BYTES + 1;
-/// Twice SQLite's cache. If a statement adds this number of pages, some of them reach the WAL.
+/// Twice the size of SQLite's page cache. If a statement adds this many pages, some of them spill
+/// to the WAL.
 const SPILL_PAGES: u64 = 1024;
-/// A deletion may exceed the quota by this fraction, because FTS5 and triggers write for it.
+/// A deletion may exceed the quota by `1 / DELETION_RESERVE_DIVISOR`, because FTS5 and triggers
+/// write during a deletion.
 const RESERVE_DIVISOR: u64 = 8;
 
-/// A fifth of the file system. A write may copy all pages to the WAL and to its savepoint. The rest
-/// is for a second copy of the database, and for the log.
+/// The default quota: a fifth of the file system. A write may copy all pages to the WAL and to its
+/// savepoint. The rest is for a second copy of the database, and for the Raft log.
 pub(crate) fn default_bytes(data_dir: &Path) -> u64 {
     match raft_node::database::file_system_bytes(data_dir) {
         Some(bytes) => bytes / 5,
@@ -34,11 +38,12 @@ pub(crate) fn default_bytes(data_dir: &Path) -> u64 {
     }
 }
 
-/// The limit in force on the writer's connection.
+/// The storage quota that is in force on the writer's connection.
 #[derive(Default)]
 pub(crate) struct Quota {
     mode: Mode,
-    /// The pages of the records and of the schema, if they are known.
+    /// The cached number of pages of the node's records and of the schema. They do not count as
+    /// content.
     own_pages: Cell<Option<u64>>,
 }
 
@@ -51,18 +56,20 @@ enum Mode {
     Content(Allowance),
 }
 
-/// What one command may use.
+/// The exact size limits for one command.
 #[derive(Clone, Copy, PartialEq, Eq)]
 struct Allowance {
     quota_bytes: u64,
-    /// For the content, after each statement.
+    /// The most pages of content, checked after each statement.
     content_pages: u64,
-    /// For the file, at any time. This ends a statement before it fills the disk.
+    /// The most pages of the file at any time. This limit ends a statement before it fills the
+    /// disk.
     file_pages: u64,
 }
 
 impl Quota {
-    /// Limits the next command in the cheapest way.
+    /// Sets the quota for the next command. Uses SQLite's cheap file size limit if the whole file
+    /// fits in the quota.
     pub(crate) fn limit(&mut self, connection: &Connection, command: &Command) -> Result<()> {
         let pages = quota_pages(command);
         if self.mode == Mode::File(pages) || limit_file(connection, pages)? == pages {
@@ -72,7 +79,8 @@ impl Quota {
         self.limit_content(connection, command)
     }
 
-    /// Limits the next command exactly. Content that is too large already may keep its size.
+    /// Sets the quota for the next command by counting the pages of content. Content that already
+    /// exceeds the quota may keep its size.
     pub(crate) fn limit_content(
         &mut self,
         connection: &Connection,
@@ -93,7 +101,8 @@ impl Quota {
         Ok(())
     }
 
-    /// Ends the limit, for the records and for commands that have passed it before.
+    /// Removes the quota, to store the node's records or to replay commands that have already
+    /// passed it.
     pub(crate) fn lift(&mut self, connection: &Connection) -> Result<()> {
         limit_file(connection, PAGES_MAX)?;
         *self = Self::default();
@@ -104,7 +113,7 @@ impl Quota {
         self.own_pages.set(None);
     }
 
-    /// Rejects the command if its last statement has left too much content.
+    /// Rejects the command if the content exceeds the quota after a statement.
     pub(crate) fn check(&self, connection: &Connection) -> Result<(), Abort> {
         if let Mode::Content(allowance) = self.mode
             && self.content_pages(connection)? > allowance.content_pages
@@ -114,8 +123,9 @@ impl Quota {
         Ok(())
     }
 
-    /// SQLite reports its limit as a full disk. This tells them apart, by the highest page that the
-    /// command has written to the WAL.
+    /// Returns the rejection if the quota has caused an `SQLITE_FULL` error, or `None` if it has
+    /// not. The highest page that the command has written to the WAL distinguishes the quota from a
+    /// full disk.
     pub(crate) fn explain_full(&self, highest_page: u64) -> Option<Rejection> {
         match self.mode {
             Mode::Content(allowance) if highest_page > allowance.file_pages - SPILL_PAGES => {
@@ -136,7 +146,8 @@ impl Quota {
             return Ok(pages);
         }
 
-        // The schema contains numbers of pages, whose lengths differ between nodes.
+        // The schema is excluded too: it contains page numbers, whose encoded lengths differ
+        // between nodes.
         let select = "SELECT (SELECT count(*) FROM dbstat WHERE name = 'raft_sqlite_records')
                            + (SELECT count(*) FROM dbstat WHERE name = 'sqlite_schema')";
         let pages = count(connection, select)?;
@@ -162,15 +173,18 @@ fn only_deletes(command: &Command) -> bool {
     let Work::Transaction(statements) = &command.work else {
         return false;
     };
-    statements.iter().all(|it| match keyword(&it.sql).as_str() {
-        "DELETE" | "DROP" => true,
-        // The word is reserved, so it cannot be a name.
-        "WITH" => tokens(&it.sql).any(|token| token.eq_ignore_ascii_case("DELETE")),
-        _ => false,
-    })
+    statements
+        .iter()
+        .all(|statement| match keyword(&statement.sql).as_str() {
+            "DELETE" | "DROP" => true,
+            // `DELETE` is a reserved word, so it cannot be an identifier here.
+            "WITH" => tokens(&statement.sql).any(|token| token.eq_ignore_ascii_case("DELETE")),
+            _ => false,
+        })
 }
 
-/// Returns the limit in force, which is at least the size of the file.
+/// Sets SQLite's `max_page_count`. Returns the limit in force, which is at least the size of the
+/// file.
 fn limit_file(connection: &Connection, pages: u64) -> Result<u64> {
     count(connection, &format!("PRAGMA max_page_count = {pages}"))
 }

@@ -16,19 +16,20 @@ use crate::guard::{Guard, Role};
 use crate::writer::bind;
 use crate::{Error, Extensions, integrity, stack};
 
-/// The size of the largest value that a query computes, and of all its rows together.
+/// The size limit for a value that a query computes, and for all its rows together.
 const RESULT_BYTES_MAX: i32 = 256 << 20;
 
-/// What a request may use.
+/// The step limit, timeout and storage quota of a request.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Limits {
     pub(crate) steps_max: u32,
-    /// Ends only the statements of a read.
+    /// The time after which a read is interrupted. It never interrupts a write.
     pub(crate) timeout: Duration,
     pub(crate) quota_bytes: u64,
 }
 
-/// The node limits how many reads run at a time, and so the number of connections.
+/// A pool of read-only connections. The node limits how many reads run at a time, and so bounds the
+/// size of the pool.
 pub(crate) struct Reader {
     file: PathBuf,
     extensions: Extensions,
@@ -45,7 +46,8 @@ impl Reader {
         }
     }
 
-    /// Runs `read` in a transaction. The outer error concerns the node, the inner one the program.
+    /// Runs `read` in a transaction. The outer error is a failure of the node, and the inner error
+    /// is returned to the application.
     pub(crate) fn read<T>(
         &self,
         limits: Limits,
@@ -100,7 +102,7 @@ pub(crate) fn open_read_only(file: &Path) -> rusqlite::Result<Connection> {
     Connection::open_with_flags(file, flags)
 }
 
-/// Converts the first rows of a query.
+/// Runs a query, and converts up to `rows_max` of its rows with `map`.
 pub(crate) fn select<T>(
     connection: &Connection,
     query: &BoundStatement,
@@ -135,7 +137,8 @@ fn explain(connection: &Connection, error: rusqlite::Error) -> Result<Error, Fai
 
     match error {
         rusqlite::Error::SqliteFailure(..) => {
-            // FTS5 reports each row that its content lacks, which is too common for a check.
+            // FTS5 reports corruption for each row that its content table lacks. That is too common
+            // to run an integrity check each time.
             let needs_check = !integrity::is_of_virtual_table(&error)
                 || !integrity::can_sql_corrupt_fts5(connection)?;
             let failure = Failure::from(error);
@@ -143,7 +146,8 @@ fn explain(connection: &Connection, error: rusqlite::Error) -> Result<Error, Fai
                 return Err(failure);
             }
             if needs_check {
-                // It may find nothing: before 3.55, SQLite misses surplus rows of a partial index.
+                // The check may find nothing: before 3.55, SQLite misses surplus rows of a partial
+                // index.
                 integrity::check(connection)?;
             }
             Ok(Error::Sql(integrity::advice(&failure)))

@@ -1,8 +1,9 @@
-//! What members must have in common before a migration runs, or extensions are enabled.
+//! Checks that all members have the same SQLite version before a migration runs, and the same
+//! extensions before those are enabled.
 //!
-//! Both are in the name of a member's release, which the status shows. It is a format:
-//! `0.1.0 (SQLite 3.55.0)`, or `0.1.0 (SQLite 3.55.0, extensions 1a2b3c4d)` with the start of the
-//! SHA-256 of their encoded names.
+//! Both are part of the name of a member's release, which the status shows. Members parse the name,
+//! so its format is fixed: `0.1.0 (SQLite 3.55.0)`, or `0.1.0 (SQLite 3.55.0, extensions 1a2b3c4d)`
+//! with the start of the SHA-256 of the extensions' encoded names.
 
 use std::collections::BTreeMap;
 
@@ -28,7 +29,8 @@ pub(crate) fn of_node(sqlite: &str, extensions: &Extensions) -> Release {
     release
 }
 
-/// Keeps the commands out of the log that this node could not apply. They might stop all members.
+/// Returns the validator that keeps a command out of the log if this node could not apply it. Such
+/// a command might stop all members.
 pub(crate) fn validator(
     own_sqlite: &'static str,
     extensions: &Extensions,
@@ -52,7 +54,7 @@ pub(crate) fn validator(
     }
 }
 
-/// Fails unless all members have the SQLite of this node.
+/// Fails unless all members have the same version of SQLite as this node.
 pub(crate) fn check_sqlite(number: u32, members: &BTreeMap<NodeId, String>) -> Result<(), Error> {
     let members = differing(members, SQLITE, rusqlite::version());
     if members.is_empty() {
@@ -61,7 +63,7 @@ pub(crate) fn check_sqlite(number: u32, members: &BTreeMap<NodeId, String>) -> R
     Err(Error::MixedVersions { number, members })
 }
 
-/// The members whose extensions have other names than these.
+/// The members whose set of extension names differs from `extensions`, with their releases.
 pub(crate) fn with_other_extensions(
     extensions: &Extensions,
     members: &BTreeMap<NodeId, String>,
@@ -70,10 +72,11 @@ pub(crate) fn with_other_extensions(
 }
 
 pub(crate) fn in_words(members: &BTreeMap<NodeId, String>) -> String {
-    let each = members
+    members
         .iter()
-        .map(|(id, release)| format!("node {} runs {release}", id.0));
-    each.collect::<Vec<_>>().join(", ")
+        .map(|(id, release)| format!("node {} runs {release}", id.0))
+        .collect::<Vec<_>>()
+        .join(", ")
 }
 
 fn differing(members: &BTreeMap<NodeId, String>, key: &str, own: &str) -> BTreeMap<NodeId, String> {

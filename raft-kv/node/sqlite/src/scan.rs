@@ -1,4 +1,5 @@
-//! Verifies the database, and writes its content in a form that does not depend on its pages.
+//! The scan for corruption and replica divergence: verifies the database, and writes its content in
+//! a form that does not depend on its page layout.
 //!
 //! The content is the schema and then each table, in the order of their names. Each of them is its
 //! rows in the order of their key, and a byte 0. A row is a byte 1 and its values. A value is a
@@ -20,22 +21,23 @@ use crate::failure::Failure;
 use crate::reader::open_read_only;
 use crate::{Extensions, integrity, schema, stack};
 
-/// How often the check of the structure asks whether the scan is still needed.
+/// How often the scan checks for cancellation while SQLite's integrity check runs.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 pub(crate) fn begin(file: &Path, extensions: &Extensions) -> Result<Scan<Failure>, Failure> {
     let mut connection = open_read_only(file)?;
     let panics = extensions.install(&connection)?;
     connection.execute_batch("BEGIN")?;
-    // The first read fixes what the transaction sees.
+    // The first read establishes the transaction's snapshot.
     let tables = schema::content_tables(&connection)?;
 
     Ok(Scan::new(move |out| {
         let checked = check_integrity(&mut connection, out);
-        // After a panic, an index would look damaged.
+        // Report an extension's panic first, because it makes an index look corrupt.
         let inconsistent = panics.check().and(checked)?;
 
-        // If a disk has caused that after all, this member differs from the others.
+        // Include the inconsistent tables in the hash. If the disk has caused an inconsistency
+        // after all, it then shows as replica divergence.
         for table in inconsistent {
             write_value(ValueRef::Text(table.as_bytes()), out)?;
         }
@@ -49,8 +51,8 @@ pub(crate) fn begin(file: &Path, extensions: &Extensions) -> Result<Scan<Failure
     }))
 }
 
-/// This is one call of SQLite, which may take minutes. It runs on another thread, so that this one
-/// can interrupt it when the node stops.
+/// Runs SQLite's integrity check, which is a single call that may take minutes. It runs on another
+/// thread, so that the calling thread can interrupt it when the node stops.
 fn check_integrity(
     connection: &mut Connection,
     out: &mut dyn Write,
@@ -77,33 +79,39 @@ fn check_integrity(
 
 /// The query for all rows of a table, in the order in which they are stored.
 fn select_all(connection: &Connection, table: &str) -> rusqlite::Result<String> {
-    // Only a table WITHOUT ROWID is also an index.
-    let key = "SELECT name, coll, \"desc\" FROM pragma_index_xinfo(?) WHERE key ORDER BY seqno";
-    let mut key = connection.prepare(key)?;
-    let key = key.query_map([table], |row| {
+    // Only a `WITHOUT ROWID` table is also an index, and so has key columns here.
+    let key_sql = "SELECT name, coll, \"desc\" FROM pragma_index_xinfo(?) WHERE key ORDER BY seqno";
+    let mut select_key = connection.prepare(key_sql)?;
+    let key_columns = select_key.query_map([table], |row| {
         let column = quote(&row.get::<_, String>(0)?);
         let collation = quote(&row.get::<_, String>(1)?);
         let direction = if row.get(2)? { "DESC" } else { "ASC" };
         Ok(format!("{column} COLLATE {collation} {direction}"))
     })?;
-    let key = key.collect::<rusqlite::Result<Vec<_>>>()?.join(", ");
+    let key = key_columns
+        .collect::<rusqlite::Result<Vec<_>>>()?
+        .join(", ");
 
-    // A virtual generated column may fail for a row, on all nodes.
-    let stored = "SELECT name FROM pragma_table_xinfo(?) WHERE hidden IN (0, 3) ORDER BY cid";
-    let mut stored = connection.prepare(stored)?;
-    let stored = stored.query_map([table], |row| Ok(quote(&row.get::<_, String>(0)?)))?;
-    let stored = stored.collect::<rusqlite::Result<Vec<_>>>()?.join(", ");
+    // Select only stored columns, because computing a virtual generated column may fail for a row,
+    // on all nodes.
+    let stored_sql = "SELECT name FROM pragma_table_xinfo(?) WHERE hidden IN (0, 3) ORDER BY cid";
+    let mut select_stored = connection.prepare(stored_sql)?;
+    let stored = select_stored
+        .query_map([table], |row| Ok(quote(&row.get::<_, String>(0)?)))?
+        .collect::<rusqlite::Result<Vec<_>>>()?
+        .join(", ");
 
     let name = quote(table);
     if !key.is_empty() {
         return Ok(format!("SELECT {stored} FROM {name} ORDER BY {key}"));
     }
 
-    // Statements can see the rowid, unless columns hide all of its names.
-    let column = "SELECT 1 FROM pragma_table_xinfo(?) WHERE name = ? COLLATE NOCASE";
-    let mut column = connection.prepare(column)?;
+    // The rowid is part of the content, because statements can read it, unless columns shadow all
+    // of its names.
+    let column_sql = "SELECT 1 FROM pragma_table_xinfo(?) WHERE name = ? COLLATE NOCASE";
+    let mut select_column = connection.prepare(column_sql)?;
     for rowid in ["rowid", "_rowid_", "oid"] {
-        if !column.exists([table, rowid])? {
+        if !select_column.exists([table, rowid])? {
             return Ok(format!(
                 "SELECT {rowid}, {stored} FROM {name} ORDER BY {rowid}"
             ));
@@ -140,7 +148,7 @@ fn write_value(value: ValueRef<'_>, out: &mut dyn Write) -> io::Result<()> {
     out.write_all(bytes)
 }
 
-/// A name, as SQL.
+/// Quotes a name as an SQL identifier.
 pub(crate) fn quote(name: &str) -> String {
     format!("\"{}\"", name.replace('"', "\"\""))
 }

@@ -1,8 +1,9 @@
-//! Our own tables, and the statements that use them.
+//! The internal `raft_sqlite_*` tables, the statements that use them, and queries about the
+//! application's schema.
 //!
-//! Each cached statement of ours contains [`OWN_PREFIX`], which no write of the program may
-//! contain. Otherwise, the program could take such a statement from the cache, and so avoid the
-//! authorizer.
+//! Each cached internal statement contains [`INTERNAL_PREFIX`], which no write of the application
+//! may contain. Otherwise, the application could take such a statement from the cache, and so
+//! bypass the authorizer.
 
 use std::collections::BTreeSet;
 
@@ -13,7 +14,7 @@ use crate::command::ExtensionName;
 
 pub(crate) const OWN_PREFIX: &str = "raft_sqlite_";
 pub(crate) const MIGRATIONS: &str = "raft_sqlite_migrations";
-/// The tables of ours that belong to the content.
+/// The internal tables that are part of the replicated content, and so are equal on all nodes.
 const CONTENT: [&str; 2] = ["raft_sqlite_extensions", MIGRATIONS];
 
 const TABLES: &str = "
@@ -39,19 +40,20 @@ pub(crate) fn create(connection: &Connection) -> Result<()> {
     connection.execute_batch(TABLES)
 }
 
-/// Whether a table is ours, and no part of the content.
+/// Whether a table is internal, and not part of the replicated content.
 pub(crate) fn is_private(table: &str) -> bool {
     let table = table.to_ascii_lowercase();
     table.starts_with(OWN_PREFIX) && !CONTENT.contains(&table.as_str())
 }
 
 pub(crate) fn run_cached(connection: &Connection, sql: &str) -> Result<()> {
-    debug_assert!(sql.contains(OWN_PREFIX), "the program could run {sql}");
+    debug_assert!(sql.contains(OWN_PREFIX), "the application could run {sql}");
     connection.prepare_cached(sql)?.execute([])?;
     Ok(())
 }
 
-// Records. Their keys are less than 2⁶³. The module `seal` uses the key -1.
+// The node's metadata records. Their keys are less than 2⁶³. The transaction stamp of
+// `wal_consistency` has the key -1.
 
 pub(crate) fn records(connection: &Connection) -> Result<Vec<(u64, Vec<u8>)>> {
     let mut select =
@@ -77,7 +79,7 @@ pub(crate) fn store_records(connection: &Connection, records: Vec<Record>) -> Re
     Ok(())
 }
 
-// Migrations.
+// The table of applied migrations.
 
 pub(crate) fn migrations(connection: &Connection) -> Result<Vec<String>> {
     let mut select =
@@ -88,8 +90,9 @@ pub(crate) fn migrations(connection: &Connection) -> Result<Vec<String>> {
 
 pub(crate) fn migration(connection: &Connection, number: u32) -> Result<Option<String>> {
     let select = "SELECT script FROM raft_sqlite_migrations WHERE number = ?";
-    let script = connection.query_row(select, [number], |row| row.get(0));
-    script.optional()
+    connection
+        .query_row(select, [number], |row| row.get(0))
+        .optional()
 }
 
 pub(crate) fn add_migration(connection: &Connection, number: u32, script: &str) -> Result<()> {
@@ -98,7 +101,7 @@ pub(crate) fn add_migration(connection: &Connection, number: u32, script: &str) 
     Ok(())
 }
 
-// The enabled functions and collations.
+// The table of enabled functions and collations.
 
 pub(crate) fn extensions(connection: &Connection) -> Result<BTreeSet<ExtensionName>> {
     let mut select = connection.prepare("SELECT name, arguments FROM raft_sqlite_extensions")?;
@@ -120,7 +123,8 @@ pub(crate) fn add_extensions(
     Ok(())
 }
 
-// The state of the connection. rusqlite has no safe functions for it.
+// Access to the connection's internal counters through SQL, because rusqlite has no safe functions
+// for them.
 
 /// Sets `last_insert_rowid()` and `changes()` to 0. This writes no page, because the row exists.
 pub(crate) fn reset_counters(connection: &Connection) -> Result<()> {
@@ -128,13 +132,13 @@ pub(crate) fn reset_counters(connection: &Connection) -> Result<()> {
     run_cached(connection, "DELETE FROM raft_sqlite_zero WHERE id = 1")
 }
 
-/// Sets `changes()`, by replacing a row that often. `last_insert_rowid()` stays.
+/// Sets `changes()`, by replacing a row that many times. `last_insert_rowid()` is unchanged.
 pub(crate) fn set_changes(connection: &Connection, changes: u64) -> Result<()> {
     if connection.changes() == changes {
         return Ok(());
     }
 
-    // Nothing in this can abort. Otherwise, SQLite would begin a savepoint, at which FTS5 writes.
+    // This statement cannot abort. If it could, SQLite would begin a savepoint, which flushes FTS5.
     let insert = "WITH RECURSIVE n(i) AS (SELECT 0 UNION ALL SELECT i + 1 FROM n WHERE i < ?)
                   INSERT INTO raft_sqlite_changes SELECT 0 FROM n WHERE i > 0";
     connection
@@ -157,7 +161,7 @@ pub(crate) fn has_deferred_violation(connection: &Connection) -> Result<bool> {
     Ok(has_searched)
 }
 
-// The program's tables.
+// Queries about the application's tables.
 
 pub(crate) fn may_have_deferred_keys(connection: &Connection) -> Result<bool> {
     let select = "SELECT 1 FROM sqlite_schema
@@ -165,7 +169,7 @@ pub(crate) fn may_have_deferred_keys(connection: &Connection) -> Result<bool> {
     connection.prepare(select)?.exists([])
 }
 
-/// Whether a table can run out of numbers: with `AUTOINCREMENT`, or as a virtual table.
+/// Whether any table can run out of ids, because it has `AUTOINCREMENT` or is a virtual table.
 pub(crate) fn has_counters(connection: &Connection) -> Result<bool> {
     let select = "SELECT 1 FROM sqlite_schema
                   WHERE type = 'table' AND (name = 'sqlite_sequence' OR rootpage = 0)";

@@ -1,24 +1,25 @@
 //! Gives SQLite a stack that is large enough for its limits.
 //!
 //! SQLite recurses over patterns, expressions, subqueries and triggers, and their depths multiply.
-//! The threads that call it belong to the node, to tokio or to the program, and usually have 2 MiB.
+//! The threads that call it belong to the node, to tokio or to the application, and their stacks
+//! usually have only 2 MiB.
 
 use std::sync::{Mutex, PoisonError};
 
 use corosensei::stack::DefaultStack;
 
-/// This is address space. Only the pages that SQLite has touched take memory.
+/// The address space of each stack. Only the pages that SQLite has touched take memory.
 const STACK_BYTES: usize = if usize::BITS < 64 {
     32 << 20
 } else {
     256 << 20
 };
 
-/// Mapping a stack takes about as long as a small statement. So they are kept: as many as were ever
-/// in use at once.
+/// The pool of idle stacks. They are reused and never freed, because mapping a stack takes about as
+/// long as a small statement.
 static UNUSED: Mutex<Vec<DefaultStack>> = Mutex::new(Vec::new());
 
-/// Runs `work` on this thread, with another stack.
+/// Runs `work` on the current thread, but on a large stack from the pool.
 ///
 /// # Panics
 /// If the process has no address space left.

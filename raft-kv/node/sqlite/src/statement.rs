@@ -104,8 +104,11 @@ impl ReturnedRow {
                 .ok_or_else(|| InvalidColumnName(name.to_owned()))?,
         };
 
-        let value = self.values.get(index).ok_or(InvalidColumnIndex(index))?;
-        let value = value.as_sql();
+        let value = self
+            .values
+            .get(index)
+            .ok_or(InvalidColumnIndex(index))?
+            .as_sql();
         T::column_result(value)
             .map_err(|error| FromSqlConversionFailure(index, value.data_type(), error.into()))
     }

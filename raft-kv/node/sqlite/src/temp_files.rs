@@ -1,29 +1,30 @@
 //! Keeps SQLite's temporary files beside a database.
 //!
-//! Savepoints and sorts need such files, and may be too large for memory. SQLite has one directory
-//! for them in each process. So this lists the directories of all open databases, and SQLite uses
-//! the one that has begun a batch last. SQLite removes the files itself.
+//! Savepoints and sorts need such files, and may be too large for memory. SQLite has one temporary
+//! directory for each process. So this module lists the directories of all open databases, and
+//! SQLite uses the one whose database has most recently begun a batch. SQLite removes the files
+//! itself.
 
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use rusqlite::Connection;
 
-/// SQLite uses the first one.
+/// The directories of all open databases in this process. SQLite uses the first one.
 static DIRECTORIES: Mutex<Vec<PathBuf>> = Mutex::new(Vec::new());
 
-/// Offers a directory for temporary files, until it is dropped.
+/// Registers a directory for SQLite's temporary files, until this value is dropped.
 pub(crate) struct TempFiles(PathBuf);
 
 impl TempFiles {
-    /// `dir` is an absolute path.
+    /// Adds `dir`, which must be an absolute path, to the directories that SQLite may use.
     pub(crate) fn register(dir: &Path) -> Self {
         change(|directories| directories.push(dir.to_owned()));
         Self(dir.to_owned())
     }
 
-    /// Lets SQLite use this directory, so that the full disk of another node does not stop this
-    /// one.
+    /// Makes SQLite use this directory, so that the full disk of another node in the same process
+    /// does not stop this node.
     pub(crate) fn prefer(&self) {
         change(|directories| {
             let position = self.position(directories);
@@ -32,8 +33,10 @@ impl TempFiles {
     }
 
     fn position(&self, directories: &[PathBuf]) -> usize {
-        let position = directories.iter().position(|dir| *dir == self.0);
-        position.expect("the directory is registered")
+        directories
+            .iter()
+            .position(|dir| *dir == self.0)
+            .expect("the directory is registered")
     }
 }
 
@@ -71,7 +74,8 @@ mod tests {
     use super::*;
     use crate::engine::Engine;
 
-    /// Other tests open and close databases meanwhile.
+    /// Other tests open and close databases concurrently, so SQLite may use any registered
+    /// directory.
     #[test]
     fn temporary_files_are_always_beside_an_open_database() {
         let dirs = [(); 2].map(|()| tempfile::tempdir().unwrap());

@@ -1,4 +1,4 @@
-//! Passes our values to each version of rusqlite that this crate accepts.
+//! Converts our `Value` to parameters and function results, for all supported versions of rusqlite.
 //!
 //! The method of `ToSql` has changed in 0.44, so no type of ours can implement that trait.
 
@@ -10,16 +10,16 @@ use crate::command::Value;
 pub(crate) const NEEDS_UTF8: &str =
     "must return valid UTF-8 in a write; pass it valid text, and shorten text with substr()";
 
-/// A parameter, even for text that is not valid UTF-8.
+/// Wraps a value as a statement parameter. This works even for text that is not valid UTF-8.
 pub(crate) fn parameter(value: ValueRef<'_>) -> impl ToSql {
-    // Before 0.44, this hides the type below by that of rusqlite.
+    // Before rusqlite 0.44, this import shadows our `ToSqlOutput` with rusqlite's type.
     #[allow(unused_imports, reason = "it depends on the version")]
     use rusqlite::types::*;
 
     ToSqlOutput::Borrowed(value)
 }
 
-/// Since 0.44, a `ValueRef` needs no wrapper.
+/// A stand-in for rusqlite's `ToSqlOutput`. Since rusqlite 0.44, a `ValueRef` needs no wrapper.
 #[allow(dead_code, reason = "it depends on the version")]
 struct ToSqlOutput;
 
@@ -30,7 +30,8 @@ impl ToSqlOutput {
     }
 }
 
-/// The result of a function in a write. rusqlite can own text only if it is valid UTF-8.
+/// Converts a value to the result of an SQL function in a write. Fails for text that is not valid
+/// UTF-8, which rusqlite's owned values cannot hold.
 pub(crate) fn result(function: &str, value: Value) -> rusqlite::Result<types::Value> {
     Ok(match value {
         Value::Null => types::Value::Null,

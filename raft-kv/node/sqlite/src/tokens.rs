@@ -1,6 +1,8 @@
-//! Splits SQL as far as needed to tell keywords and placeholders from strings and comments.
+//! A minimal SQL tokenizer, which distinguishes keywords and placeholders from strings and
+//! comments.
 
-/// The words, placeholders, quoted texts and single signs. A doubled quote begins a new token.
+/// Splits SQL into words, placeholders, quoted texts and single punctuation characters. A doubled
+/// quote begins a new token.
 pub(crate) fn tokens(mut sql: &str) -> impl Iterator<Item = &str> {
     std::iter::from_fn(move || {
         sql = skip_blanks(sql);
@@ -23,7 +25,7 @@ pub(crate) fn tokens(mut sql: &str) -> impl Iterator<Item = &str> {
     })
 }
 
-/// The SQL with one space for all comments and white space between two tokens.
+/// Returns the SQL with each run of comments and whitespace between tokens replaced by one space.
 pub(crate) fn without_comments(mut sql: &str) -> String {
     let mut bare = String::new();
     while let Some(token) = tokens(sql).next() {
@@ -37,7 +39,7 @@ pub(crate) fn without_comments(mut sql: &str) -> String {
     bare
 }
 
-/// The SQL from its first keyword on. SQLite passes over empty statements before it.
+/// Returns the SQL from its first keyword on. Like SQLite, it skips empty statements before that.
 pub(crate) fn from_keyword(mut sql: &str) -> &str {
     while let Some(rest) = skip_blanks(sql).strip_prefix(';') {
         sql = rest;
@@ -45,10 +47,12 @@ pub(crate) fn from_keyword(mut sql: &str) -> &str {
     skip_blanks(sql)
 }
 
-/// The kind of a statement, in upper case.
+/// The first keyword of a statement, in upper case.
 pub(crate) fn keyword(sql: &str) -> String {
-    let first = tokens(from_keyword(sql)).next();
-    first.unwrap_or_default().to_ascii_uppercase()
+    tokens(from_keyword(sql))
+        .next()
+        .unwrap_or_default()
+        .to_ascii_uppercase()
 }
 
 /// Skips white space, byte order marks and comments.
@@ -65,7 +69,8 @@ fn skip_blanks(mut sql: &str) -> &str {
     }
 }
 
-/// As in Tcl, a name may contain `::`, and end with anything in parentheses.
+/// Returns the SQL after a placeholder's name. As in Tcl, the name may contain `::`, and end with
+/// anything in parentheses.
 fn after_placeholder(name: &str) -> &str {
     let rest = name.trim_start_matches(|letter| is_in_word(letter) || letter == ':');
     if rest.starts_with('(') {

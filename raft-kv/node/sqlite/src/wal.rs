@@ -1,4 +1,4 @@
-//! The files of the database: checkpoints, syncs and images.
+//! Manages SQLite's main file and write-ahead log: checkpoints, syncs and images.
 //!
 //! A commit appends to SQLite's write-ahead log (WAL), and does not sync. Only a checkpoint writes
 //! to the main file, and only after a complete checkpoint does SQLite overwrite the WAL. This
@@ -24,34 +24,41 @@ const WAL_FILE: &str = "data.sqlite-wal";
 
 pub(crate) const PAGE_BYTES: u64 = 4096;
 pub(crate) const WAL_HEADER_BYTES: u64 = 32;
-/// A page with its header.
+/// The size of a WAL frame: a page with its header.
 pub(crate) const FRAME_BYTES: u64 = 24 + PAGE_BYTES;
-/// 8 MiB. This bounds what a restart has to read, and to write again.
+/// The WAL length (8 MiB) at which a checkpoint is due. It bounds what a restart has to read, and
+/// to write again.
 const CHECKPOINT_FRAMES: u64 = 2048;
 /// How long a checkpoint waits for reads. If it did not, overlapping reads would let the WAL grow.
 const CHECKPOINT_TIMEOUT: Duration = Duration::from_millis(50);
-/// 32 MiB. Each time that reads have let the WAL grow by this much, the writer pauses for them.
+/// The WAL growth (32 MiB) after which the writer pauses, so that the reads that block a checkpoint
+/// can end.
 const PAUSE_FRAMES: u64 = 4 * CHECKPOINT_FRAMES;
-/// Half of the default timeout, so that no read lets a write fail.
+/// The longest pause of the writer. It is half of the default request timeout, so that no read
+/// makes a write fail.
 const PAUSE_MAX: Duration = Duration::from_secs(5);
 
-/// Must be dropped after all connections: closing any descriptor of the main file releases the
+/// The open files of a database, and the state of its checkpoints.
+///
+/// It must be dropped after all connections: closing any descriptor of the main file releases the
 /// POSIX locks that SQLite holds on it.
 pub(crate) struct Files {
     main: Arc<File>,
     wal: Arc<File>,
     seal: Seal,
-    /// A sync or a checkpoint has failed. Another one could succeed although data is lost.
+    /// The failure of an earlier sync or checkpoint. It is permanent, because a retry could succeed
+    /// although data is lost.
     failure: Option<Failure>,
-    /// Each image has a clone.
+    /// Counts the live images, each of which holds a clone. No checkpoint runs while an image
+    /// exists.
     pin: Arc<()>,
-    /// The length of the WAL when a read last blocked a checkpoint, or 0.
+    /// The number of frames in the WAL if a read has blocked the last checkpoint, or else 0.
     blocked_at: u64,
-    /// Each scan has a clone.
+    /// Counts the running scans, each of which holds a clone.
     scans: Arc<()>,
 }
 
-/// The committed frames of the WAL.
+/// The result of `PRAGMA wal_checkpoint`, which counts the committed frames of the WAL.
 struct Frames {
     total: u64,
     /// The number of frames that have been copied to the main file.
@@ -77,7 +84,7 @@ pub(crate) fn enable(connection: &Connection) -> Result<(), Failure> {
 }
 
 impl Files {
-    /// The writer must be open, so that both files exist and stay.
+    /// Opens the main file and the WAL. The writer must be open, so that both files exist and stay.
     pub(crate) fn open(dir: &Path, seal: Seal) -> io::Result<Self> {
         let open = |name| File::options().read(true).write(true).open(dir.join(name));
         let files = Self {
@@ -90,16 +97,17 @@ impl Files {
             scans: Arc::default(),
         };
 
-        // The WAL and the note of the seal may be new.
+        // The WAL and the marker file may be new.
         OsFiles.sync_dir(dir)?;
         Ok(files)
     }
 
-    /// Needs no checkpoint: each commit is in one of the files.
+    /// Makes all commits durable, by syncing the WAL and the main file. This needs no checkpoint,
+    /// because each commit is in one of them.
     pub(crate) fn sync(&mut self, writer: &Connection) -> Result<(), Failure> {
         self.check_writable()?;
 
-        // An image or a read may have ended since the last batch.
+        // An image or a read that has blocked a checkpoint may have ended since the last batch.
         if checkpoint(writer, "NOOP")?.total >= CHECKPOINT_FRAMES {
             self.restart_wal(writer)?;
         }
@@ -111,7 +119,8 @@ impl Files {
 
     pub(crate) fn checkpoint_if_due(&mut self, writer: &Connection) -> Result<(), Failure> {
         let total = checkpoint(writer, "NOOP")?.total;
-        // A long read costs the wait only once for each 8 MiB.
+        // While a long read blocks checkpoints, retry only after each 8 MiB, because each attempt
+        // waits for the read.
         let was_blocked_lately = total.abs_diff(self.blocked_at) < CHECKPOINT_FRAMES;
         let has_grown = total / PAUSE_FRAMES > self.blocked_at / PAUSE_FRAMES;
         if total < CHECKPOINT_FRAMES || (was_blocked_lately && !has_grown) {
@@ -122,8 +131,9 @@ impl Files {
         let has_images = Arc::strong_count(&self.pin) > 1;
         let pauses = has_grown && !has_scans && !has_images;
 
-        // While nothing is written, the reads of older states end, and new ones block nothing once
-        // the main file is complete. One long wait would not do: new reads can keep a lock taken.
+        // While the writer pauses, the reads of older states end, and new reads block nothing once
+        // the main file is complete. Retry instead of waiting once, because new reads can keep the
+        // awaited lock held.
         let deadline = Instant::now() + PAUSE_MAX;
         self.restart_wal(writer)?;
         while pauses && self.blocked_at > 0 && Instant::now() < deadline {
@@ -132,8 +142,8 @@ impl Files {
         Ok(())
     }
 
-    /// While the result exists, the writer does not pause for reads. A scan would outlast the
-    /// pause.
+    /// Registers a running scan, until the result is dropped. The writer does not pause for reads
+    /// meanwhile, because a scan would outlast the pause.
     pub(crate) fn note_scan(&self) -> Arc<()> {
         self.scans.clone()
     }
@@ -145,7 +155,8 @@ impl Files {
     }
 
     pub(crate) fn image(&mut self, writer: &Connection) -> Result<Image, Failure> {
-        // Then the image is mostly one file, whose blocks are like those of earlier images.
+        // After a checkpoint, the image is mostly one file, which shares blocks with earlier
+        // images.
         self.try_checkpoint(writer, "TRUNCATE")?;
 
         let image = Image::new()
@@ -162,7 +173,7 @@ impl Files {
         Ok(self.seal.add_to(image))
     }
 
-    /// Fails if an earlier sync or checkpoint has.
+    /// Fails if an earlier sync or checkpoint has failed.
     pub(crate) fn check_writable(&self) -> Result<(), Failure> {
         self.failure.clone().map_or(Ok(()), Err)
     }
@@ -171,19 +182,20 @@ impl Files {
         self.failure.insert(failure).clone()
     }
 
-    /// Leaves only the main file, if a checkpoint is possible.
+    /// Runs a final checkpoint if that is possible, so that only the main file remains.
     pub(crate) fn close(&mut self, writer: &Connection) -> Result<(), Failure> {
         self.try_checkpoint(writer, "TRUNCATE")?;
 
         if committed_frames(writer)? == 0 {
-            // Only then does SQLite remove its files.
+            // SQLite removes the WAL and its index only if it may checkpoint on close.
             writer.set_db_config(DbConfig::SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, false)?;
             self.seal.remove()?;
         }
         Ok(())
     }
 
-    /// An image, a read or a full disk put the checkpoint off. The WAL still has all commits then.
+    /// Runs a checkpoint, unless an image, a read or a full disk postpones it. The WAL then still
+    /// has all commits.
     pub(crate) fn try_checkpoint(
         &mut self,
         writer: &Connection,
@@ -207,7 +219,8 @@ impl Files {
     fn sealed_checkpoint(&mut self, writer: &Connection, mode: &str) -> Result<Frames, Failure> {
         let before = checkpoint(writer, "NOOP")?;
         if before.copied < before.total {
-            // `FULL` only copies. The WAL must stay until the note is complete.
+            // `FULL` copies the frames without resetting the WAL, which must stay until the marker
+            // is complete.
             let target = self
                 .seal
                 .begin_checkpoint(writer, &self.wal, before.total)?;
@@ -247,10 +260,10 @@ pub(crate) fn trim(writer: &Connection, main_file: &Path) -> Result<u64, Failure
     Ok(highest_page.into())
 }
 
-/// The mode `NOOP` only counts.
+/// Runs `PRAGMA wal_checkpoint` in this mode. The mode `NOOP` only counts the frames.
 fn checkpoint(writer: &Connection, mode: &str) -> Result<Frames, Failure> {
     let frames = writer.query_row(&format!("PRAGMA wal_checkpoint({mode})"), [], |row| {
-        // The counts are -1 if another process is in the way.
+        // The counts are -1 if another process blocks the checkpoint.
         let count = |column| row.get::<_, u32>(column).map(u64::from);
         Ok(Frames {
             was_blocked: row.get(0)?,

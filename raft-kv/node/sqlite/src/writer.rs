@@ -1,9 +1,9 @@
-//! Applies batches of commands.
+//! `Writer`: applies batches of committed commands to the SQLite database.
 //!
 //! A batch is usually one transaction, and each command a savepoint. A command's result must not
-//! depend on where its batch begins, or on when the node has started. So each command finds the
-//! connection as a new one would be: with the counters at 0, the schema as it is read from the
-//! file, and no cached statement that SQLite would have to prepare again.
+//! depend on where its batch begins, or on when the node has started. So each command sees the
+//! state of a new connection: `changes()` and `last_insert_rowid()` are 0, the schema is as if just
+//! read from the file, and no cached statement has to be prepared again.
 
 use std::cell::Cell;
 use std::ops::ControlFlow;
@@ -32,24 +32,29 @@ use attempts::Attempt;
 mod attempts;
 mod weight;
 
-/// The size of the largest value, and of the largest row.
+/// The size limit for a value, and for a row.
 pub(crate) const VALUE_BYTES_MAX: i32 = 8 << 20;
-/// Leaves space for the head of the output, within the 2 MiB that a node allows.
+/// The size limit for a command's results. It leaves space for the output's header, within the 2
+/// MiB that a node allows.
 const OUTPUT_BYTES_MAX: usize = (2 << 20) - 64;
-/// At least the size of an encoded effect without rows.
+/// An upper bound on the size of an encoded statement result without rows.
 const EFFECT_BYTES: usize = 32;
-/// Preparing has its own limit, because a node that has cached the statement takes no steps for it.
+/// The step limit for preparing a statement. It is separate from the command's limit, because a
+/// node that has cached the statement takes no steps to prepare it.
 const PREPARE_STEPS_MAX: u64 = 10_000_000;
-/// A command with more steps may have changed more pages than fit in memory.
+/// The most steps of a command that is undone by rolling back to its savepoint. A command with more
+/// steps may have changed more pages than fit in memory.
 const SMALL_COMMAND_STEPS_MAX: u64 = 10_000;
 const CACHED_STATEMENTS: usize = 256;
-/// A reload of the schema outdates the objects of FTS5, but only a commit frees them.
+/// The number of schema reloads after which the transaction ends. Each reload makes FTS5's table
+/// objects obsolete, but only a commit frees them.
 const RELOADS_PER_TRANSACTION: u32 = 32;
 
-/// Applies an encoded command, and returns its output. `Break` asks to end the transaction.
+/// A callback that applies an encoded command, and returns its output. `Break` asks the caller to
+/// end the transaction.
 type Apply<'a> = &'a mut dyn FnMut(&[u8]) -> Result<ControlFlow<Vec<u8>, Vec<u8>>, Failure>;
 
-/// The only connection that writes.
+/// Applies commands through the database's only writing connection.
 pub(crate) struct Writer {
     pub(crate) connection: Connection,
     pub(crate) stamper: Stamper,
@@ -58,7 +63,8 @@ pub(crate) struct Writer {
     extensions: Enabled,
     pub(crate) sqlite_version: &'static str,
     may_have_deferred_keys: bool,
-    /// After a change of the schema, each rollback in the same batch lets SQLite forget the schema.
+    /// Whether a command of this batch has changed the schema. Each later rollback in the batch
+    /// then makes SQLite discard its cached schema.
     batch_has_changed_schema: bool,
     /// Whether the transaction was rolled back, and has run its commands again.
     has_repeated_commands: bool,
@@ -66,19 +72,20 @@ pub(crate) struct Writer {
     file: PathBuf,
     quota: Quota,
     attempt: Attempt,
-    /// Set by a statement that has failed only because of the settings of `attempt`.
+    /// The settings for a retry of the current command. A statement sets them if it has failed only
+    /// because of the settings in `attempt`.
     next_attempt: Cell<Option<Attempt>>,
 }
 
-/// What a command may still use, and what it has done to the connection.
+/// The remaining budgets of the running command, and whether it has changed the schema.
 struct Progress {
     steps_left: u64,
-    /// None in a migration, which has no result.
+    /// The remaining space for results. `None` in a migration, which returns no rows.
     output_bytes_left: Option<usize>,
     has_changed_schema: bool,
 }
 
-/// Batches.
+/// Applying batches, and managing their transactions.
 impl Writer {
     pub(crate) fn open(file: &Path, extensions: &Extensions) -> Result<Self, Failure> {
         let flags = OpenFlags::SQLITE_OPEN_READ_WRITE
@@ -88,17 +95,18 @@ impl Writer {
 
         connection.set_prepared_statement_cache_capacity(CACHED_STATEMENTS);
         connection.set_db_config(DbConfig::SQLITE_DBCONFIG_ENABLE_FKEY, true)?;
-        // Otherwise, SQLite would prepare statements again for the values of their parameters.
+        // Without stable query plans, SQLite would prepare a statement again when the values of its
+        // parameters change.
         connection.set_db_config(DbConfig::SQLITE_DBCONFIG_ENABLE_QPSG, true)?;
         connection.set_limit(Limit::SQLITE_LIMIT_LENGTH, VALUE_BYTES_MAX)?;
         connection.set_limit(Limit::SQLITE_LIMIT_TRIGGER_DEPTH, 100)?;
-        // A scan selects the rowid too, within SQLite's 2,000 columns.
+        // A scan selects the rowid too, and must stay within SQLite's limit of 2,000 columns.
         connection.set_limit(Limit::SQLITE_LIMIT_COLUMN, 1999)?;
 
         let guard = Guard::install(&mut connection, Role::Writer)?;
         let functions = Functions::install(&connection, &guard)?;
 
-        // The first SQL reads the schema, which may need our functions.
+        // The first statement loads the schema, which may need the functions installed above.
         crate::wal::enable(&connection)?;
         schema::create(&connection)?;
         crate::metered::install(&connection, &guard)?;
@@ -123,7 +131,8 @@ impl Writer {
         Ok(writer)
     }
 
-    /// Applies the commands that `run_part` passes, and stores its records, in one transaction.
+    /// Applies the commands that `run_part` passes to its callback, and stores the records that it
+    /// returns, all in one transaction.
     pub(crate) fn apply(
         &mut self,
         run_part: impl FnOnce(Apply<'_>) -> Result<Vec<Record>, Failure>,
@@ -133,10 +142,10 @@ impl Writer {
             self.roll_back()?;
         }
 
-        // Only a change of this setting closes the temporary database, and frees its file.
+        // Only a change of `temp_store` closes the temporary database, and frees its file.
         if self
             .guard
-            .authorizer(|it| std::mem::take(&mut it.has_temporary_objects))
+            .authorizer(|authorizer| std::mem::take(&mut authorizer.has_temporary_objects))
         {
             self.configure("PRAGMA temp_store = MEMORY; PRAGMA temp_store = DEFAULT")?;
         }
@@ -188,31 +197,36 @@ impl Writer {
 
     fn configure(&mut self, pragmas: &str) -> Result<(), Failure> {
         self.connection.execute_batch(pragmas)?;
-        // `temp_store` closes this database. The first statement to use it is then prepared twice.
+        // `temp_store` closes the temporary database. Reopen it now, because SQLite would prepare
+        // the first statement that uses it twice.
         self.connection
             .execute_batch("SELECT 1 FROM sqlite_temp_schema")?;
         self.reload_schema()
     }
 
-    /// Reads the schema now, so that no command has to take steps for it.
+    /// Discards cached statements and reloads the schema now, so that loading it costs no command
+    /// any steps.
     fn reload_schema(&mut self) -> Result<(), Failure> {
         self.reloads_in_transaction += 1;
         self.extensions.update(&self.connection)?;
-        self.guard
-            .authorizer(|it| it.enabled_functions = self.extensions.function_names());
+        self.guard.authorizer(|authorizer| {
+            authorizer.enabled_functions = self.extensions.function_names()
+        });
 
         self.quota.note_schema_change();
         self.connection.flush_prepared_statement_cache();
         self.connection
             .execute_batch("PRAGMA writable_schema = RESET")?;
         self.may_have_deferred_keys = schema::may_have_deferred_keys(&self.connection)?;
-        self.guard.authorizer(|it| it.has_used_fts5 = false);
+        self.guard
+            .authorizer(|authorizer| authorizer.has_used_fts5 = false);
         Ok(self.list_virtual_tables()?)
     }
 
     fn list_virtual_tables(&self) -> rusqlite::Result<()> {
         let tables = schema::virtual_tables(&self.connection)?;
-        self.guard.authorizer(|it| it.virtual_tables = tables);
+        self.guard
+            .authorizer(|authorizer| authorizer.virtual_tables = tables);
         Ok(())
     }
 
@@ -221,9 +235,10 @@ impl Writer {
     }
 }
 
-/// Commands.
+/// Running one command: a transaction, a migration, or the enabling of extensions.
 impl Writer {
-    /// A rejected command changes nothing, but may have rolled back the whole batch.
+    /// Runs one command in a savepoint. A rejected command changes nothing, but may have rolled
+    /// back the whole batch.
     fn run(&mut self, command: &Command, progress: &mut Progress) -> Result<Vec<Effect>, Abort> {
         self.functions.begin(command);
         schema::reset_counters(&self.connection)?;
@@ -245,7 +260,7 @@ impl Writer {
             }
         };
         self.extensions.panics.check()?;
-        // A statement that has failed leaves its change with the guard.
+        // A failed statement leaves its schema change in the guard.
         progress.has_changed_schema |= self.guard.take_schema_change().is_some();
 
         let steps = u64::from(command.steps_max).saturating_sub(progress.steps_left);
@@ -263,7 +278,7 @@ impl Writer {
         }
 
         self.batch_has_changed_schema |= progress.has_changed_schema;
-        let has_used_fts5 = self.guard.authorizer(|it| it.has_used_fts5);
+        let has_used_fts5 = self.guard.authorizer(|authorizer| authorizer.has_used_fts5);
         if has_used_fts5
             || progress.has_changed_schema
             || (result.is_err() && self.batch_has_changed_schema)
@@ -309,7 +324,8 @@ impl Writer {
             .and_then(|()| self.step(&mut prepared, &statement.sql, &statement.params, progress));
         let is_query = prepared.readonly();
         if self.guard.shape().may_be_cached() {
-            // This returns it to the cache, which may have to be emptied.
+            // Return the statement to the cache now, because a schema change empties the cache
+            // below.
             drop(prepared);
         } else {
             prepared.discard();
@@ -350,15 +366,18 @@ impl Writer {
         }
         migration::check_text(script)?;
 
-        // Unlike the pragma, this works in a transaction. It outdates all prepared statements.
+        // Unlike `PRAGMA foreign_keys`, this setting can change within a transaction. The change
+        // invalidates all prepared statements.
         let foreign_keys = DbConfig::SQLITE_DBCONFIG_ENABLE_FKEY;
         progress.has_changed_schema = true;
         self.connection.set_db_config(foreign_keys, false)?;
-        self.guard.authorizer(|it| it.is_migrating = true);
+        self.guard
+            .authorizer(|authorizer| authorizer.is_migrating = true);
 
         let ran = self.run_script(script, progress);
 
-        self.guard.authorizer(|it| it.is_migrating = false);
+        self.guard
+            .authorizer(|authorizer| authorizer.is_migrating = false);
         self.connection
             .set_db_config(DbConfig::SQLITE_DBCONFIG_LEGACY_ALTER_TABLE, false)?;
         self.connection.set_db_config(foreign_keys, true)?;
@@ -375,14 +394,15 @@ impl Writer {
         let script = format!("{script}\0");
         let mut statements = rusqlite::Batch::new(&self.connection, &script);
         while let Some(mut prepared) = self.prepare(|| statements.next())? {
-            let sql = prepared.expanded_sql();
-            let sql = sql.ok_or_else(|| Failure::new(Fault::Other, "SQLite is out of memory"))?;
+            let sql = prepared
+                .expanded_sql()
+                .ok_or_else(|| Failure::new(Fault::Other, "SQLite is out of memory"))?;
             if migration::skips(&sql) {
                 self.guard.take_schema_change();
                 continue;
             }
 
-            // The authorizer has decided about each pragma.
+            // The authorizer has already checked each pragma.
             if tokens::keyword(&sql) != "PRAGMA" {
                 self.check_statement(&prepared, &sql)?;
             }
@@ -391,7 +411,10 @@ impl Writer {
         }
 
         self.flush_fts5(progress)?;
-        if self.guard.authorizer(|it| it.has_temporary_objects) {
+        if self
+            .guard
+            .authorizer(|authorizer| authorizer.has_temporary_objects)
+        {
             migration::drop_temporary_objects(&self.connection).map_err(Abort::of_statement)?;
         }
         Ok(())
@@ -400,10 +423,11 @@ impl Writer {
     fn check_foreign_keys(&self) -> Result<(), Abort> {
         let select = "SELECT parent FROM pragma_foreign_key_check(?)";
         for table in schema::content_tables(&self.connection)? {
-            let parent = self
+            let parent: Option<String> = self
                 .connection
-                .query_row(select, [&table], |row| row.get(0));
-            let parent: Option<String> = parent.optional().map_err(Abort::of_statement)?;
+                .query_row(select, [&table], |row| row.get(0))
+                .optional()
+                .map_err(Abort::of_statement)?;
 
             if let Some(parent) = parent {
                 let why = format!(
@@ -416,7 +440,7 @@ impl Writer {
     }
 }
 
-/// Statements.
+/// Preparing, checking and running one statement.
 impl Writer {
     fn prepare<T>(&self, prepare: impl FnOnce() -> rusqlite::Result<T>) -> Result<T, Abort> {
         let mut steps_left = PREPARE_STEPS_MAX;
@@ -427,27 +451,31 @@ impl Writer {
         prepared?.map_err(Abort::of_statement)
     }
 
-    /// Refuses what only the prepared statement shows.
+    /// Rejects a prepared statement for reasons that the authorizer cannot see: its kind, its
+    /// column names, or a read of FTS5's hidden columns.
     fn check_statement(&self, prepared: &rusqlite::Statement<'_>, sql: &str) -> Result<(), Abort> {
-        // A cached statement that has run has passed before.
+        // A cached statement that has already run has passed these checks.
         if prepared.get_status(StatementStatus::Run) > 0 {
             return Ok(());
         }
 
         self.guard
-            .authorizer(|it| check_keyword(sql, &it.enabled_functions))
+            .authorizer(|authorizer| check_keyword(sql, &authorizer.enabled_functions))
             .map_err(|why| Rejection::Refused(why.into()))?;
         guard::check_column_names(prepared)?;
-        let tables = self.guard.authorizer(|it| it.virtual_tables.clone());
+        let tables = self
+            .guard
+            .authorizer(|authorizer| authorizer.virtual_tables.clone());
 
-        // The check may reset `changes()`, and a node with the statement in its cache skips it.
+        // Restore `changes()` afterwards. The check may reset it, and a node that has cached the
+        // statement skips the check.
         let changes = self.connection.changes();
         fts5::check_hidden_columns(&self.connection, &tables, sql)?;
         Ok(schema::set_changes(&self.connection, changes)?)
     }
 
     fn flush_fts5(&self, progress: &mut Progress) -> Result<(), Abort> {
-        if !self.guard.authorizer(|it| it.has_used_fts5) {
+        if !self.guard.authorizer(|authorizer| authorizer.has_used_fts5) {
             return Ok(());
         }
 
@@ -468,13 +496,14 @@ impl Writer {
         params: &[Value],
         progress: &mut Progress,
     ) -> Result<Effect, Abort> {
-        // The steps of ALTER TABLE depend on the pages of the file. It reads each row only once.
+        // `ALTER TABLE` has no step limit, because its steps depend on the page layout of each
+        // node's file. It reads each row only once.
         let mut unlimited = u64::MAX;
         let steps_left = match self.guard.schema_change() {
             Some(SchemaChange::AlterTable(_)) => &mut unlimited,
             _ => &mut progress.steps_left,
         };
-        // SQLite would continue to count from the earlier runs of a cached statement.
+        // Reset the step counter, which would otherwise include earlier runs of a cached statement.
         statement.reset_status(StatementStatus::VmStep);
 
         let changes_before = self.connection.total_changes();
@@ -497,8 +526,8 @@ impl Writer {
         }
         self.quota.check(&self.connection)?;
 
-        // After a statement of another kind, `changes` still describes the one before it, or
-        // what FTS5 has written for itself.
+        // If the statement has not written rows, `changes()` still describes the previous
+        // statement, or FTS5's internal writes.
         if !changes_schema && self.connection.total_changes() != changes_before {
             effect.rows_affected = self.connection.changes();
         }
@@ -554,13 +583,14 @@ impl Progress {
     }
 }
 
-/// The leader has checked the command, so other members may have applied it.
+/// The failure for a command that this node cannot decode. It is not a rejection, because the
+/// leader has validated the command, and other members may have applied it.
 fn unknown_command(why: String) -> Failure {
     let why = format!("the command is {why}; start the release that has written it");
     Failure::new(Fault::Other, why)
 }
 
-/// Returns none if the effect does not fit in `bytes_left`.
+/// Runs a statement and collects its rows. Returns `None` if they do not fit in `bytes_left`.
 fn collect_rows(
     statement: &mut rusqlite::Statement<'_>,
     params: &[Value],
@@ -609,7 +639,8 @@ fn skip_rows(
     Ok(Effect::default())
 }
 
-/// Unlike rusqlite, this reports how many parameters were given if there are too many.
+/// Binds the parameters and starts the statement. Unlike rusqlite, it reports how many parameters
+/// were given if there are too many.
 pub(crate) fn bind<'a>(
     statement: &'a mut rusqlite::Statement<'_>,
     params: &[Value],

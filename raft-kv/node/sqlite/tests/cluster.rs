@@ -116,8 +116,9 @@ async fn a_leader_writes_only_in_its_term() {
 async fn a_wait_ends_with_its_condition_or_with_the_error_of_its_query() {
     let (_cluster, db) = single(SCHEMA).await;
     let nodes = [db.timeout(Duration::MAX).step_limit(u32::MAX)];
-    let until =
-        |sql: &'static str| db.wait_until(move |it| it.query_row(sql, (), |row| row.get(0)));
+    let until = |sql: &'static str| {
+        db.wait_until(move |connection| connection.query_row(sql, (), |row| row.get(0)))
+    };
 
     let wait = async {
         until("SELECT count(*) = 5 FROM events").await.unwrap();

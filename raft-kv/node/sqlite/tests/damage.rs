@@ -1,4 +1,4 @@
-//! What a node does with damaged files.
+//! Tests of how a node handles corrupt database files.
 
 use std::fs;
 use std::path::PathBuf;
@@ -75,7 +75,7 @@ async fn a_single_node_with_a_damaged_table_serves_the_others() {
     assert!(problems.contains("is corrupt"), "{problems}");
 }
 
-/// SQLite has no checksums, so only the comparison of the members can find this.
+/// SQLite has no checksums, so only the divergence check can find this corruption.
 #[tokio::test]
 async fn a_flipped_bit_in_a_value_is_served_and_reported() {
     let mut cluster = Cluster::new(2).without_snapshots();
@@ -91,7 +91,7 @@ async fn a_flipped_bit_in_a_value_is_served_and_reported() {
     cluster.stop(2).await;
     let main = file(&cluster, 2, "data.sqlite");
     let mut content = fs::read(&main).unwrap();
-    let at = content.windows(9).position(|it| it == b"100 euros");
+    let at = content.windows(9).position(|window| window == b"100 euros");
     content[at.unwrap()] ^= 0b1000;
     fs::write(main, content).unwrap();
     let db = cluster.start(2, Sqlite::start).await.unwrap();

@@ -1,4 +1,4 @@
-//! The program's functions and collations in a cluster.
+//! Tests of user-defined functions and collations in a cluster.
 
 use std::time::Duration;
 
@@ -10,7 +10,8 @@ use crate::nodes::numbers;
 const MIGRATION: &str = "CREATE TABLE t AS SELECT twice(21) AS x";
 
 async fn start_new(config: NodeConfig) -> Result<Sqlite, StartError> {
-    let extensions = Extensions::new().function("twice", 1, |it| Ok(2 * it.get::<i64>(0)?));
+    let extensions =
+        Extensions::new().function("twice", 1, |context| Ok(2 * context.get::<i64>(0)?));
     Sqlite::start_with(config, extensions).await
 }
 

@@ -161,7 +161,7 @@ async fn the_rowids_of_the_table_of_sequences_cannot_run_out() {
     assert!(matches!(inserted, Err(Error::Limit(_))), "{inserted:?}");
 }
 
-/// All nodes would take their databases for damaged at the same time.
+/// If a schema did that, all nodes would report their databases as corrupt at the same time.
 #[tokio::test]
 async fn no_schema_keeps_the_database_from_being_opened_and_scanned() {
     let (mut cluster, db) = single(SCHEMA).await;

@@ -27,7 +27,7 @@ async fn all_nodes_migrate_at_once_with_old_and_new_lists() {
     nodes[1].migrate(&[FIRST]).await.unwrap();
     assert_eq!(numbers(&nodes[1], "SELECT id FROM users").await, [1, 2]);
 
-    // Of two programs that disagree, one fails.
+    // If two applications propose different migrations with the same number, one fails.
     let (one, other) = tokio::join!(
         nodes[0].migrate(&[FIRST, SECOND, "SELECT 1"]),
         nodes[1].migrate(&[FIRST, SECOND, "SELECT 2"]),

@@ -1,4 +1,4 @@
-//! What all tests use.
+//! Helpers that all integration tests use.
 
 use raft_sqlite::Sqlite;
 use raft_sqlite::testing::Cluster;

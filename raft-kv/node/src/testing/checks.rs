@@ -1,4 +1,5 @@
-//! What a test asks of all running nodes together: their leader, snapshots, and equal states.
+//! The test cluster's operations on all running nodes: finding the leader, forcing snapshots, and
+//! checking for replica divergence.
 
 use std::time::Duration;
 
@@ -10,9 +11,9 @@ use tokio::time::sleep;
 use super::{Cluster, ClusterError, PAUSE, TIMEOUT, wait_for};
 use crate::{MemberKind, NodeControl, NodeId, NodeInfo, ProblemKind};
 
-/// The most entries that the cluster writes to cause a snapshot.
+/// The maximum number of filler entries that the test cluster appends to force a snapshot.
 const FILLING_MAX: u64 = 1000;
-/// On a busy machine, a node may answer too late for a comparison.
+/// How often a divergence check is tried. On a busy machine, a node may respond too late.
 const COMPARISON_ATTEMPTS: u32 = 5;
 const COMPARISON_PAUSE: Duration = Duration::from_millis(200);
 
@@ -26,11 +27,11 @@ impl Cluster {
     ///    snapshot, the nodes are compared again. **This step is skipped unless there is a quorum
     ///    without that follower**, so run at least three nodes.
     ///
-    /// Only the comparison is made if the test has [disabled snapshots](Self::without_snapshots).
-    /// During a rolling upgrade, steps 2 and 3 are skipped.
+    /// Only the divergence check runs if the test has [disabled
+    /// snapshots](Self::without_snapshots). During a rolling upgrade, steps 2 and 3 are skipped.
     ///
     /// # Errors
-    /// A snapshot cannot be taken or restored, or a comparison has failed.
+    /// A snapshot cannot be taken or restored, or a divergence check has failed.
     pub async fn check(&self) -> Result<(), ClusterError> {
         self.snapshot_if_possible().await?;
         self.compare().await?;
@@ -60,7 +61,7 @@ impl Cluster {
         for _ in 0..COMPARISON_ATTEMPTS {
             let (id, leader) = self.find_leader().await?;
             let (reached, _) = self.members_seen_from(id, leader);
-            if let Some(NodeId(node)) = self.running.keys().find(|it| !reached.contains(it)) {
+            if let Some(NodeId(node)) = self.running.keys().find(|node| !reached.contains(node)) {
                 let why = format!("node {node} is no member, or its link to the leader is cut");
                 return Err(ClusterError::NotCompared(why));
             }
@@ -104,10 +105,12 @@ impl Cluster {
         let client = self.client_of(id);
         wait_for("a snapshot", async {
             let nodes = self.nodes_with_version_in_force(id, leader).await?;
-            // Without the next entry too, a member that is away cannot continue from the log.
+            // Compact the next entry too, so that a disconnected member cannot catch up from the
+            // log.
             let next = leader.status().await?.last + 1;
             while !self.have_compacted(&nodes, next).await? {
-                // If this fails, the next round tries again.
+                // Append an entry that changes no state. If that fails, the next iteration tries
+                // again.
                 let _ = client.admin(Admin::HashState).await;
                 sleep(PAUSE).await;
             }
@@ -152,10 +155,11 @@ impl Cluster {
         leader: &NodeControl,
     ) -> Result<Option<NodeId>, ClusterError> {
         let members = leader.status().await?.members;
-        let voters = members
+        let voters: Vec<NodeId> = members
             .iter()
-            .filter(|member| member.kind == MemberKind::Voter);
-        let voters: Vec<NodeId> = voters.map(|member| member.id).collect();
+            .filter(|member| member.kind == MemberKind::Voter)
+            .map(|member| member.id)
+            .collect();
 
         let is_spare = |follower: &NodeId| {
             let remains = |voter: &&NodeId| *voter != follower && self.running.contains_key(voter);
@@ -164,7 +168,8 @@ impl Cluster {
         Ok(self.running.keys().copied().rfind(is_spare))
     }
 
-    /// Lets a follower fall behind the log, and checks its state after it has caught up.
+    /// Isolates a follower until it needs a snapshot, and checks its state after it has installed
+    /// one.
     async fn verify_installation(&self, follower: NodeId) -> Result<(), ClusterError> {
         let saved_links = self.network.save_links();
         self.isolate(follower);
@@ -204,16 +209,18 @@ impl Cluster {
         running.find(|id| self.config(*id).snapshot_every > FILLING_MAX)
     }
 
-    /// The members that a node reaches, including itself, and those that it does not.
+    /// Splits the members into those that node `id` can reach, including itself, and the
+    /// unreachable ones.
     fn members_seen_from(&self, id: NodeId, node: &NodeControl) -> (Vec<NodeId>, Vec<NodeId>) {
         let members = node.watch_cluster().borrow().members.clone();
-        let is_reached =
-            |it: &NodeId| self.running.contains_key(it) && !self.network.is_cut(id, *it);
+        let is_reached = |member: &NodeId| {
+            self.running.contains_key(member) && !self.network.is_cut(id, *member)
+        };
         members.into_keys().partition(is_reached)
     }
 
-    /// Of the members that the leader reaches, those whose program has the version in force. If all
-    /// members support a new version, this first waits for it.
+    /// The members that the leader reaches and whose newest supported version is the current
+    /// cluster version. If all members support a newer version, this first waits for the upgrade.
     async fn nodes_with_version_in_force(
         &self,
         id: NodeId,
@@ -233,7 +240,7 @@ impl Cluster {
         }
     }
 
-    /// Whether none of these nodes has this entry in its log any more.
+    /// Whether all of `nodes` have compacted the log entry at `index`.
     async fn have_compacted(&self, nodes: &[NodeId], index: u64) -> Result<bool, ClusterError> {
         let mut behind = self.statuses(nodes).await?;
         behind.retain(|status| status.first <= index);
@@ -264,7 +271,8 @@ impl Cluster {
         .await
     }
 
-    /// A leader that was just isolated still believes that it leads, but cannot confirm a read.
+    /// Whether a node is the leader and can confirm that with a quorum. A leader that was just
+    /// isolated still believes that it leads, but cannot confirm a read.
     async fn is_confirmed_leader(&self, id: NodeId, node: &NodeControl) -> bool {
         if !node.watch_cluster().borrow().is_leader {
             return false;
@@ -292,11 +300,11 @@ impl Cluster {
         Ok(())
     }
 
-    /// The client of an operator, which asks this node first.
+    /// Creates an admin client that contacts node `id` first.
     fn client_of(&self, id: NodeId) -> Client<Opaque> {
         let config = self.config(id);
         let mut options = Options::default();
-        // A test may have given the nodes ports.
+        // Use the in-memory network, unless the test has configured real TCP ports.
         if config.transport.is_some() {
             options.tunnels = Some(self.network.admin_tunnels());
         }

@@ -23,16 +23,17 @@ use crate::{
 };
 use network::{Network, address_of};
 
-/// Only a test that hangs waits this long, also on a busy machine.
+/// The timeout of every wait of the test cluster. Only a hanging test reaches it, even on a busy
+/// machine.
 const TIMEOUT: Duration = Duration::from_secs(60);
-/// The pause before the cluster looks for something again.
+/// The interval at which the test cluster polls a condition or retries a start.
 const PAUSE: Duration = Duration::from_millis(5);
 /// The number of entries between two snapshots.
 const SNAPSHOT_EVERY: u64 = 10;
 
 /// The nodes of a test, with the ids 1, 2 and so on. They stop when this is dropped.
 ///
-/// To start a node, pass the *program*: a function from the settings to a handle, such as
+/// To start a node, pass the *application*: a function from the settings to a handle, such as
 /// `Replicated::<Bank>::start` or `|config| DatabaseHandle::start(config, open)`. Each start may
 /// use another one. The nodes take a snapshot every ten entries, and all waits end after a minute.
 ///
@@ -48,11 +49,11 @@ pub struct Cluster {
     dir: TempDir,
 }
 
-/// What has gone wrong in a [`Cluster`].
+/// Why an operation of a test [`Cluster`] failed.
 #[derive(thiserror::Error)]
 #[non_exhaustive]
 pub enum ClusterError {
-    /// A node has refused to start.
+    /// A node has failed to start.
     #[error(transparent)]
     Start(#[from] StartError),
     /// A request to a node has failed.
@@ -61,29 +62,29 @@ pub enum ClusterError {
     /// A node has ended, although the cluster has not stopped it.
     #[error("node {} has ended: {exit}", .node.0)]
     Ended {
-        /// The node.
+        /// The id of the node that has ended.
         node: NodeId,
-        /// The reason.
+        /// Why the node has ended.
         exit: Exit,
     },
     /// A node cannot take a snapshot.
     #[error("node {} cannot take a snapshot: {why}", .node.0)]
     Snapshot {
-        /// The node.
+        /// The id of the node that cannot take the snapshot.
         node: NodeId,
-        /// The reason.
+        /// Why the snapshot has failed.
         why: String,
     },
     /// A node cannot restore the state from the snapshot of another node.
     #[error("node {} cannot restore a snapshot: {why}", .node.0)]
     Installation {
-        /// The node.
+        /// The id of the node that has received the snapshot.
         node: NodeId,
-        /// The reason.
+        /// Why the installation of the snapshot has failed.
         why: String,
     },
-    /// The nodes have different states.
-    #[error("the nodes differ, so `apply` is not deterministic: {}", describe(.0))]
+    /// The replicas have diverged: the nodes have different states.
+    #[error("the nodes differ, so `apply` is not deterministic: {}", describe_divergence(.0))]
     Different(Box<Comparison>),
     /// Not all running nodes could be compared. Contains the reason.
     #[error("the nodes could not be compared: {0}")]
@@ -95,7 +96,7 @@ pub enum ClusterError {
 
 raft_node_protocol::debug_like_display!(ClusterError);
 
-fn describe(difference: &Comparison) -> String {
+fn describe_divergence(difference: &Comparison) -> String {
     match difference.reported.first() {
         Some(problem) => problem.to_string(),
         None => format!("their states differ after entry {}", difference.at),
@@ -131,7 +132,7 @@ impl Cluster {
         cluster
     }
 
-    /// Turns the early snapshots off, so that a restart applies the old commands again.
+    /// Disables the frequent snapshots, so that a restart replays the old commands.
     pub fn without_snapshots(mut self) -> Self {
         self.configure(|config| config.snapshot_every = u64::MAX);
         self
@@ -187,13 +188,13 @@ impl Cluster {
     }
 }
 
-/// Starting and stopping.
+/// Starting and stopping nodes.
 impl Cluster {
     /// Starts all nodes at the same time, and returns their handles in the order of their ids.
     /// Nodes that still run take a snapshot and stop first, as for a [`restart`](Self::restart).
     ///
     /// # Errors
-    /// The first error of a node. Then the others stop too.
+    /// Returns the first error of any node. The other nodes then stop too.
     pub async fn start_all<H, F>(
         &mut self,
         program: impl Fn(NodeConfig) -> F,
@@ -218,12 +219,12 @@ impl Cluster {
     }
 
     /// Starts one node, and returns its handle. If it still runs, it is stopped first. Without a
-    /// quorum, pass a program that does not wait, such as
+    /// quorum, pass an application that does not wait, such as
     /// `Replicated::<Bank>::start_without_waiting`.
     ///
     /// # Errors
-    /// [`ClusterError::Start`] has the error of the program. A node that has failed before must be
-    /// passed to [`stop`](Self::stop) first.
+    /// [`ClusterError::Start`] has the error of the application. A node that has failed before must
+    /// be passed to [`stop`](Self::stop) first.
     pub async fn start<H, F>(
         &mut self,
         id: impl Into<NodeId>,
@@ -245,7 +246,7 @@ impl Cluster {
     }
 
     /// Like [`start`](Self::start), but the nodes first take a snapshot, as for
-    /// [`check`](Self::check). So the new program has to read the state of the old one.
+    /// [`check`](Self::check). So the new application has to read the state of the old one.
     ///
     /// # Errors
     /// The snapshot or the start has failed, or a node has ended by itself.
@@ -280,7 +281,7 @@ impl Cluster {
     }
 }
 
-/// The network.
+/// Network partitions.
 impl Cluster {
     /// Cuts the link between two nodes: their connections close, and new ones fail.
     pub fn cut(&self, one: impl Into<NodeId>, other: impl Into<NodeId>) {
@@ -309,7 +310,8 @@ impl Drop for Cluster {
     }
 }
 
-/// Starts a node. One that has failed may use the directory and the transport a moment longer.
+/// Starts a node. Retries while its directory or transport is in use, because a failed node may
+/// hold them a moment longer.
 async fn start_node<H, F>(
     config: &NodeConfig,
     program: &impl Fn(NodeConfig) -> F,

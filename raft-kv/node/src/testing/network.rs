@@ -11,7 +11,7 @@ use tokio::sync::watch;
 
 use crate::{CustomTransport, NodeId, Remote, Tunnel};
 
-/// How much a stream holds in each direction.
+/// The buffer size of an in-memory connection in each direction, in bytes.
 const BUFFER_BYTES: usize = 64 << 10;
 
 #[derive(Debug, Default)]
@@ -19,9 +19,9 @@ pub(super) struct Network(Arc<watch::Sender<Topology>>);
 
 #[derive(Debug, Default)]
 struct Topology {
-    /// By address.
+    /// The id and the transport of each node, keyed by its address.
     nodes: BTreeMap<String, (NodeId, CustomTransport)>,
-    /// Each link is in here in both directions.
+    /// The links that are cut. Each appears in both directions.
     cuts: BTreeSet<(NodeId, NodeId)>,
 }
 
@@ -32,7 +32,7 @@ pub(super) fn address_of(node: NodeId) -> String {
 impl Network {
     /// Adds a node, and returns its transport.
     pub(super) fn attach(&self, node: NodeId) -> CustomTransport {
-        // Weak, because the topology owns the transport.
+        // Hold a weak reference to avoid a cycle, because the topology owns the transport.
         let topology = Arc::downgrade(&self.0);
         let transport = CustomTransport::new(move |address| {
             ready(match topology.upgrade() {
@@ -48,7 +48,7 @@ impl Network {
         transport
     }
 
-    /// The tunnels of an operator, who reaches all nodes.
+    /// The tunnels for an admin client, which reaches all nodes even if links are cut.
     pub(super) fn admin_tunnels(&self) -> Tunnels {
         let topology = self.0.clone();
         let admin = Remote::User("admin".into());
@@ -114,7 +114,7 @@ fn connect(
     transport.accept(Tunnel::new(far, caller.clone()));
     tokio::spawn(async move {
         tokio::select! {
-            // Nothing passes after the cut.
+            // Check for a cut first, so that no bytes pass after it.
             biased;
             _ = topology.wait_for(|now| now.is_cut(&caller, callee)) => {}
             _ = copy_bidirectional(&mut from_near, &mut from_far) => {}

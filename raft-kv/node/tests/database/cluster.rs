@@ -1,4 +1,4 @@
-//! The test cluster, with the faults of each database and the count that they must have.
+//! A test cluster of database nodes, with injectable faults and the expected value of the counter.
 //!
 //! Nodes are named by their position, which is their id less 1.
 
@@ -41,7 +41,7 @@ impl Cluster {
         }
     }
 
-    /// Lets the logs keep all entries.
+    /// Disables snapshots, so that the logs keep all entries.
     pub(super) fn without_compaction(mut self) -> Self {
         self.nodes = self.nodes.without_snapshots();
         self
@@ -87,7 +87,7 @@ impl Cluster {
 
     // Starting and stopping.
 
-    /// Starts a node with a release of the program, and leaves it to the caller.
+    /// Starts a node with the given version of the application. The caller owns the handle.
     pub(super) async fn try_start<const VERSION: u16>(
         &mut self,
         node: usize,
@@ -116,7 +116,7 @@ impl Cluster {
         assert_eq!(self.ended(node).await, Exit::Stopped);
     }
 
-    /// Stops a node, and takes from its database all that was not synced.
+    /// Simulates a power cut: stops a node, and discards the unsynced changes of its database.
     pub(super) async fn cut_power(&mut self, node: usize) {
         self.stop(node).await;
         let synced = self.faults[node].synced.lock().unwrap();
@@ -136,15 +136,17 @@ impl Cluster {
 
     // Requests.
 
-    /// The code and the body of the answer to an HTTP request.
+    /// Sends an HTTP GET request to a node, and returns the status code and the body.
     #[cfg(feature = "http")]
     pub(super) async fn get(&self, node: usize, path: &str) -> (u16, String) {
         let address = self.node(node).control().local_addr();
         let http = xtask_http::Http::plain(&address.to_string());
         let path = path.to_owned();
 
-        let response = tokio::task::spawn_blocking(move || http.get(&path)).await;
-        let response = response.unwrap().unwrap();
+        let response = tokio::task::spawn_blocking(move || http.get(&path))
+            .await
+            .unwrap()
+            .unwrap();
         (response.status, response.text())
     }
 
@@ -152,7 +154,7 @@ impl Cluster {
         self.node(node).status().await.unwrap()
     }
 
-    /// Waits until the status of a node is as wanted.
+    /// Waits until the status of a node satisfies `wanted`.
     pub(super) async fn until(&self, node: usize, wanted: impl Fn(&NodeInfo) -> bool) {
         found(async || wanted(&self.status(node).await).then_some(())).await;
     }
@@ -160,7 +162,7 @@ impl Cluster {
     /// Waits until a node reports no problem, apart from a slow disk. One stall can cause that.
     pub(super) async fn until_well(&self, node: usize) {
         let is_slow_disk = |problem: &Problem| problem.kind == ProblemKind::DiskSlow;
-        self.until(node, |it| it.problems.iter().all(is_slow_disk))
+        self.until(node, |status| status.problems.iter().all(is_slow_disk))
             .await;
     }
 
@@ -181,7 +183,8 @@ impl Cluster {
         assert_eq!(output, self.count.to_string());
     }
 
-    /// Increments until no running node has the entries that exist now in its log.
+    /// Increments the counter until all running nodes have compacted the current entries of the
+    /// log.
     pub(super) async fn compact(&mut self, through: usize) {
         let last = self.status(through).await.last;
         let running: Vec<usize> = self.running.keys().copied().collect();

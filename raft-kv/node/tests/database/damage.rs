@@ -1,4 +1,4 @@
-//! A node does not give up a damaged database while no member has a better one.
+//! A node keeps its corrupt database as long as no member has an intact one.
 
 use std::sync::atomic::Ordering;
 
@@ -8,7 +8,7 @@ use super::cluster::{Cluster, count};
 use super::faulty::{Apply, error_of};
 use crate::nodes::{SHORT_TIMEOUT, found};
 
-/// Damages a database, and lets a read find that.
+/// Makes a node's database corrupt, and lets a read detect the corruption.
 async fn damage(cluster: &Cluster, node: usize) {
     cluster.faults[node]
         .stays_damaged
@@ -19,7 +19,7 @@ async fn damage(cluster: &Cluster, node: usize) {
 
 async fn until_it_says(cluster: &Cluster, node: usize, text: &str) {
     cluster
-        .until(node, |it| it.problems_text().contains(text))
+        .until(node, |status| status.problems_text().contains(text))
         .await;
 }
 
@@ -45,7 +45,7 @@ async fn a_single_node_goes_on_until_a_command_meets_the_damage() {
 async fn members_that_are_all_damaged_go_on_and_notice_the_end_of_the_damage() {
     let mut cluster = Cluster::new(3).without_compaction().started().await;
 
-    // The first one closes its database for images that fail their scans.
+    // The first node closes its database to install images, which fail their scans.
     let copies = cluster.copies_opened(0);
     damage(&cluster, 0).await;
     found(async || (cluster.copies_opened(0) > copies).then_some(())).await;

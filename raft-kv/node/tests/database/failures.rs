@@ -1,4 +1,4 @@
-//! A node waits for space. It stops after other failures of its database, and says why.
+//! Database failures: a node waits if its disk is full, and stops with a reason after other errors.
 
 use std::sync::atomic::Ordering;
 
@@ -21,7 +21,7 @@ async fn a_leader_with_a_full_disk_transfers_leadership_and_catches_up_later() {
     let full = cluster.leader().await;
     cluster.faults[full].set_apply(Some(Apply::Fails(Fault::Full)));
 
-    // Only another leader can answer these.
+    // These commands can only succeed after another node has become the leader.
     cluster.increment(full).await;
     cluster.increment(full).await;
     cluster.until(full, |status| status.has_no_space).await;
@@ -73,7 +73,7 @@ async fn a_node_that_starts_on_a_full_disk_asks_for_space_and_not_for_a_backup()
 
     faults.is_too_full_to_open.store(false, Ordering::Relaxed);
     cluster.increment(0).await;
-    cluster.until(0, |it| !it.has_no_space).await;
+    cluster.until(0, |status| !status.has_no_space).await;
 }
 
 #[tokio::test]

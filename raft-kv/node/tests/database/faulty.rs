@@ -10,11 +10,11 @@ use raft_node::{Bytes, Release};
 
 use super::example::{self, Counters, FILE};
 
-/// A measured image has a second file of this size, which never changes. How many of redb's own
-/// pages differ between members depends on their batches.
+/// The size of a constant second file in measured images. redb's own file is unsuitable for
+/// measuring, because the number of pages that differ between members depends on their batches.
 pub(super) const BULK_BYTES: i64 = 2 << 20;
 
-/// What the next batches do instead of their work.
+/// The fault that `Database::apply` simulates for the next batches.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Apply {
     /// Run the commands, and then fail as a commit would.
@@ -26,20 +26,21 @@ pub(super) enum Apply {
     IgnoresBatch,
 }
 
-/// The faults of one node, and what its database has seen.
+/// The injected faults of one node, and statistics of its database.
 #[derive(Default)]
 pub(super) struct Faults {
-    /// Damage is reported once, because the next files are others.
+    /// The fault of the next batches. Corruption is reported only once, because the node then
+    /// replaces the files.
     pub(super) apply: Mutex<Option<Apply>>,
     /// No database can be opened, because the disk is full.
     pub(super) is_too_full_to_open: AtomicBool,
-    /// With it, the engine is async, and the database waits for this runtime.
+    /// If set, the database simulates an async engine, and blocks on this runtime in each call.
     pub(super) runtime: OnceLock<tokio::runtime::Handle>,
-    /// The next scan fails so.
+    /// The fault with which the next scan fails.
     pub(super) scan: Mutex<Option<Fault>>,
-    /// All scans find damage, also those of copies.
+    /// All scans find corruption, also those of copies.
     pub(super) stays_damaged: AtomicBool,
-    /// The next image has these bytes instead.
+    /// Bytes that replace the content of the next image.
     pub(super) image: Mutex<Option<Vec<u8>>>,
     /// Scans make progress, but do not end.
     pub(super) scans_last: AtomicBool,
@@ -48,13 +49,14 @@ pub(super) struct Faults {
     /// How often the node has opened a copy: a new database, or one that it has received.
     pub(super) copies_opened: AtomicU64,
     pub(super) images_made: AtomicU64,
-    /// The number of images that exist.
+    /// A guard that each image clones, so that its reference count shows how many images exist.
     pub(super) images: Arc<()>,
     /// Whether images are copies in memory, which count `bytes_sent`.
     pub(super) measures_images: AtomicBool,
-    /// The bytes that were read from those, less one pass over each for its manifest.
+    /// The bytes read from measured images, excluding the pass that computes each manifest.
     pub(super) bytes_sent: AtomicI64,
-    /// The file after the last sync. A power cut may leave no more than that.
+    /// The content of the database file after the last sync. A power cut may leave no more than
+    /// that.
     pub(super) synced: Mutex<Vec<u8>>,
 }
 
@@ -85,7 +87,8 @@ impl Faults {
     }
 }
 
-/// `VERSION` is the newest version of commands that it supports.
+/// The database of the example, with injected faults. `VERSION` is the newest command version that
+/// it supports.
 pub(super) struct Faulty<const VERSION: u16 = 1> {
     counters: Counters,
     file: PathBuf,
@@ -219,7 +222,7 @@ impl<const VERSION: u16> Database for Faulty<VERSION> {
     }
 }
 
-/// The file of an image, which counts what is read from it.
+/// A file of an image that counts the bytes read from it.
 struct Measured {
     content: Vec<u8>,
     faults: Arc<Faults>,

@@ -1,4 +1,4 @@
-//! A node that lacks its state fetches an image, and there is none otherwise.
+//! Database images: a node that lacks its state fetches one, and otherwise none is made.
 
 use std::fs;
 use std::sync::Arc;
@@ -86,7 +86,7 @@ async fn a_new_member_fetches_everything_and_an_older_copy_only_what_differs() {
 fn take_bytes_sent(cluster: &Cluster) -> i64 {
     let nodes = cluster.faults.iter();
     nodes
-        .map(|it| it.bytes_sent.swap(0, Ordering::Relaxed))
+        .map(|faults| faults.bytes_sent.swap(0, Ordering::Relaxed))
         .sum()
 }
 
@@ -120,7 +120,9 @@ async fn a_node_without_its_database_and_without_a_source_says_what_to_do() {
 
     cluster.start(0).await;
     cluster
-        .until(0, |it| it.problems_text().contains("restore a backup"))
+        .until(0, |status| {
+            status.problems_text().contains("restore a backup")
+        })
         .await;
     #[cfg(feature = "http")]
     assert_eq!(cluster.get(0, "/readyz").await.0, 503);
@@ -189,7 +191,7 @@ async fn damage_that_a_check_of_the_files_finds_is_reported_and_repaired() {
         assert_replaced(&mut cluster, node, copies).await;
 
         let check = async || client.check_files(&address, false).await.unwrap();
-        let check = found(async || check().await.filter(|it| it.has_read_all)).await;
+        let check = found(async || check().await.filter(|report| report.has_read_all)).await;
         assert_eq!((check.damaged, check.repaired), (1, 1), "{check:?}");
     }
     cluster.assert_equal().await;

@@ -1,4 +1,4 @@
-//! State machines on disk, on real nodes. The database is that of the example `redb`.
+//! State machines on disk, on real nodes. The tests use the database of the example `redb`.
 
 mod cluster;
 #[path = "../../examples/redb.rs"]

@@ -1,4 +1,4 @@
-//! Backups, upgrades and comparisons.
+//! Backups, upgrades and divergence checks of nodes with a database.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -97,7 +97,7 @@ async fn verifying_backups_may_take_longer_than_the_timeout() {
         scans_last.store(false, Ordering::Relaxed);
     };
     let save = |name| hasty.backup(cluster.nodes.path().join(name));
-    // One of them waits for the other.
+    // One backup waits for the other.
     let (first, second, ()) = tokio::join!(save("first"), save("second"), end_scan);
 
     first.unwrap();
@@ -161,7 +161,7 @@ async fn a_comparison_finds_content_that_differs() {
     let compared = full_comparison(cluster.node(0).control()).await;
     assert!(!compared.has_equal_states(), "{compared:?}");
 
-    // Neither of two is a majority.
+    // With two members, neither has a majority.
     let divergence = soon(cluster.node(0).control().diverged()).await.unwrap();
     assert!(!divergence.has_different_outputs && !divergence.is_outvoted);
 }
@@ -184,7 +184,7 @@ async fn extreme_commands_get_errors_also_as_leader() {
     }
 }
 
-/// Edits the database of a node that is stopped.
+/// Adds a row to the database of a stopped node, so that its replica diverges.
 fn add_stray_count(cluster: &Cluster, node: usize) {
     let db = redb::Database::open(cluster.database_file(node)).unwrap();
     let transaction = db.begin_write().unwrap();
@@ -220,11 +220,12 @@ async fn a_copy_and_its_source_do_not_outvote_the_last_good_database() {
     let copy = soon(cluster.node(2).control().diverged()).await.unwrap();
     assert!(copy.copied_at.is_some(), "{copy}");
 
-    // The reports about this output would bring the verdict about the states.
+    // The reports about this command's output would also carry the verdict about the states.
     cluster.node(0).propose("stray").await.unwrap();
     let mut view = cluster.node(1).watch_cluster();
-    let has_all = |it: &Divergence| it.has_different_outputs && it.members.len() == 2;
-    soon(view.wait_for(|it| it.divergence.as_ref().is_some_and(has_all)))
+    let has_all =
+        |divergence: &Divergence| divergence.has_different_outputs && divergence.members.len() == 2;
+    soon(view.wait_for(|view| view.divergence.as_ref().is_some_and(has_all)))
         .await
         .unwrap();
     let good = cluster.node(1).control().diverged().await.unwrap();
@@ -242,17 +243,16 @@ async fn a_database_that_is_outvoted_is_not_copied() {
 
     cluster.node(0).propose("stray").await.unwrap();
     let mut view = cluster.node(1).watch_cluster();
-    soon(view.wait_for(|it| {
-        !it.is_leader
-            && it
-                .divergence
-                .as_ref()
-                .is_some_and(|it| it.is_outvoted && it.has_different_outputs)
+    soon(view.wait_for(|view| {
+        !view.is_leader
+            && view.divergence.as_ref().is_some_and(|divergence| {
+                divergence.is_outvoted && divergence.has_different_outputs
+            })
     }))
     .await
     .unwrap();
 
-    // The other follower would ask this one first.
+    // The other follower would ask the diverged node for an image first.
     let leader = cluster.leader().await;
     let follower = 2 - leader;
     cluster.stop(follower).await;

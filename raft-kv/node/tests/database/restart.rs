@@ -1,4 +1,5 @@
-//! A node continues from what its database has applied, and refuses a database that is not its own.
+//! Restarts: a node resumes after the last entry that its database has applied, and rejects a
+//! foreign database.
 
 use std::fs;
 use std::sync::Arc;
@@ -24,7 +25,7 @@ async fn a_restart_continues_and_applies_nothing_twice() {
     cluster.assert_equal().await;
 }
 
-/// A single node has nobody to fetch from, so it shows that the log and the database are enough.
+/// Uses a single node, which cannot fetch an image, to show that the log and the database suffice.
 #[tokio::test]
 #[ignore = "slow; use cargo xtask test"]
 async fn after_a_power_cut_the_log_has_what_the_database_has_lost() {
@@ -51,7 +52,7 @@ async fn power_cuts_of_leaders_under_load_apply_each_command_once() {
 
     for node in [1, 2, 1, 2] {
         let id = node as u64 + 1;
-        // This is refused until the node has caught up, or if it leads already.
+        // The transfer is rejected until the node has caught up, or if it leads already.
         found(async || {
             _ = cluster
                 .node(0)
@@ -62,7 +63,9 @@ async fn power_cuts_of_leaders_under_load_apply_each_command_once() {
         })
         .await;
         let applied = cluster.status(node).await.applied;
-        cluster.until(node, |it| it.applied > applied + 20).await;
+        cluster
+            .until(node, |status| status.applied > applied + 20)
+            .await;
 
         cluster.cut_power(node).await;
         cluster.start(node).await;
@@ -79,7 +82,7 @@ async fn power_cuts_of_leaders_under_load_apply_each_command_once() {
     cluster.assert_equal().await;
 }
 
-/// Returns the output of each command.
+/// Increments the counter until `is_over` is set, and returns the output of each command.
 async fn increment_until(node: Handle, is_over: Arc<AtomicBool>) -> Vec<u64> {
     let mut outputs = Vec::new();
     while !is_over.load(Ordering::Relaxed) {
@@ -119,7 +122,7 @@ async fn the_database_of_another_cluster_is_refused() {
     let refusal = refusal(&mut ours).await;
     assert!(refusal.contains("it belongs to cluster"), "{refusal}");
 
-    // The advice works.
+    // The advice in the error message works.
     assert!(refusal.contains("move the database away"), "{refusal}");
     fs::remove_dir_all(ours.database_dir(0)).unwrap();
     ours.start(0).await;
@@ -171,7 +174,7 @@ async fn the_snapshot_of_a_state_in_memory_is_refused_and_kept() {
     assert_eq!(node.read(|state| state.0).await, Ok(7));
 }
 
-/// Why the first node does not start. The message must say where the database is.
+/// Returns the error with which the first node fails to start. It must name the database directory.
 async fn refusal(cluster: &mut Cluster) -> String {
     let refusal = cluster.try_start::<1>(0).await.unwrap_err().to_string();
     let dir = cluster.database_dir(0).display().to_string();

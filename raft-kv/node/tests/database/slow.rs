@@ -1,4 +1,4 @@
-//! A slow command delays only those who wait for it.
+//! A slow database command delays only the requests that depend on it.
 
 use std::time::Duration;
 
@@ -27,7 +27,11 @@ async fn a_command_that_blocks_all_nodes_delays_nothing_else() {
         soon(async { while cluster.get(node, "/readyz").await.0 != 200 {} }).await;
     }
 
-    let gates: Vec<_> = cluster.faults.iter().map(|it| it.close_gate()).collect();
+    let gates: Vec<_> = cluster
+        .faults
+        .iter()
+        .map(|faults| faults.close_gate())
+        .collect();
     let mut commands = Vec::new();
     for number in 1..=4 {
         let node = cluster.node(0).clone();
@@ -35,7 +39,7 @@ async fn a_command_that_blocks_all_nodes_delays_nothing_else() {
 
         for node in 0..3 {
             cluster
-                .until(node, |it| it.commit >= before.last + number)
+                .until(node, |status| status.commit >= before.last + number)
                 .await;
             assert_serves(&cluster, node).await;
         }
@@ -106,7 +110,9 @@ async fn the_log_of_a_blocked_follower_stops_growing() {
             .await
             .unwrap();
     }
-    cluster.until(follower, |it| it.last >= before + 64).await;
+    cluster
+        .until(follower, |status| status.last >= before + 64)
+        .await;
     let mebibytes = cluster.status(follower).await.last - before;
     assert!(mebibytes <= 80, "{mebibytes}");
 
@@ -142,13 +148,18 @@ async fn a_leader_is_replaced_while_a_command_blocks_all_nodes() {
     let (leader, follower) = cluster.leader_and_follower().await;
     let last = cluster.status(leader).await.last;
 
-    let gates: Vec<_> = cluster.faults.iter().map(|it| it.close_gate()).collect();
+    let gates: Vec<_> = cluster
+        .faults
+        .iter()
+        .map(|faults| faults.close_gate())
+        .collect();
     let node = cluster.node(follower).clone();
     let command = tokio::spawn(async move { node.propose("n").await });
-    cluster.until(follower, |it| it.commit > last).await;
+    cluster.until(follower, |status| status.commit > last).await;
 
     cluster.node(leader).stop();
-    let has_successor = |it: &NodeInfo| it.leader.is_some_and(|id| id.0 != leader as u64 + 1);
+    let has_successor =
+        |status: &NodeInfo| status.leader.is_some_and(|id| id.0 != leader as u64 + 1);
     cluster.until(follower, has_successor).await;
 
     drop(gates);
@@ -164,7 +175,11 @@ async fn a_comparison_behind_a_slow_command_does_not_pass_on_old_hashes() {
     let cluster = Cluster::new(3).started().await;
     cluster.assert_equal().await;
 
-    let _gates: Vec<_> = cluster.faults.iter().map(|it| it.close_gate()).collect();
+    let _gates: Vec<_> = cluster
+        .faults
+        .iter()
+        .map(|faults| faults.close_gate())
+        .collect();
     let node = cluster.node(0).timeout(2 * ELECTION_TIMEOUT);
     node.propose("n").await.unwrap_err();
 

@@ -1,5 +1,5 @@
-//! Takes each row of the table from an old program to a new one, without a new `VERSION`. After a
-//! refusal, the old program must find its data.
+//! Upgrades each row of the table of types from an old application to a new one, without a new
+//! `VERSION`. If the new application rejects the data, the old one must still read it.
 
 use std::fmt::Display;
 use std::slice;
@@ -13,7 +13,7 @@ use super::table::{New, Old, Row, rows};
 use super::{Node, Values, assert_fails, values};
 use crate::nodes::soon;
 
-/// The clusters mostly wait for timers and disks.
+/// The number of concurrent test clusters. They mostly wait for timers and disks.
 const CLUSTERS_MAX: usize = 4;
 
 async fn for_each_row(test: impl AsyncFn(Row)) {
@@ -36,7 +36,7 @@ impl Row {
         assert_eq!(node.apply(self.stored.clone()).await.unwrap(), self.stored);
     }
 
-    /// Starts a stopped node with the new program.
+    /// Starts a stopped node with the new application.
     async fn check_upgrade(&self, cluster: &mut Cluster, id: u64) {
         match cluster.start(id, Node::<New>::start).await {
             Ok(node) => self.check(node.read(|values| values.0.clone()).await),
@@ -65,7 +65,7 @@ fn each_row_without_nodes() {
         let applied = new.apply(LogId::new(1, 1), &command);
         row.check(applied.map(|_| new.state().0.clone()));
 
-        // An output may come from a leader with another program, or from a session.
+        // An output may come from a leader with another application, or from a session.
         let output = Machine::<Values<New>>::decode_output(&output.whole());
         row.check(output.map(|value| vec![value]));
     }
@@ -115,7 +115,7 @@ async fn each_row_through_a_backup() {
         let checked = restore_checked(restored.config(1), &backup, machine);
         if let Err(why) = row.expected {
             assert_fails(checked, why);
-            // Without the check, the start refuses it.
+            // Without the check during the restore, the start rejects the backup.
             raft_node::restore(restored.config(1), &backup).unwrap();
         }
 

@@ -1,4 +1,4 @@
-//! The types of a `State` over the years: their shapes, edits and versions.
+//! Compatibility of a `State`'s Rust types across releases: their shapes, edits and versions.
 
 mod edits;
 mod order;
@@ -13,7 +13,7 @@ use raft_node::{Replicated, State};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-/// Keeps each command, and returns it as its output.
+/// A state that stores each command, and returns it as the output.
 #[derive(Serialize, Deserialize)]
 struct Values<V>(Vec<V>);
 
@@ -42,7 +42,7 @@ where
     node.read(|values| values.0.clone()).await.unwrap()
 }
 
-/// None of the failures in these tests is one of the disk.
+/// Asserts that `result` is an error that contains `why`, and that does not blame the disk.
 #[track_caller]
 fn assert_fails<T>(result: Result<T, impl Display>, why: &str) {
     let Err(error) = result else {

@@ -1,4 +1,5 @@
-//! Edits that give the accidental order of a map or a set a meaning.
+//! Type changes that would turn the arbitrary order of a hash map or hash set into a meaningful
+//! one.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::fmt;
@@ -11,7 +12,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use super::{Node, Values, assert_fails, values};
 use crate::nodes::found;
 
-/// Behaves like the map of the crate indexmap.
+/// A map that keeps its insertion order, like the one in the crate indexmap.
 #[derive(Clone, Debug, Default)]
 struct IndexMap(Vec<(u8, u8)>);
 
@@ -57,7 +58,7 @@ fn map<M: FromIterator<(u8, u8)>>() -> M {
     (0..20).map(|key| (key, key)).collect()
 }
 
-/// The snapshot after one command, in a toolkit version.
+/// Returns the snapshot of a state after one command, encoded in the given toolkit version.
 fn snapshot<T: State>(command: &T::Command, toolkit_version: u8) -> Vec<u8> {
     let mut machine = Machine::<T>::default();
     machine.set_toolkit_version(toolkit_version);

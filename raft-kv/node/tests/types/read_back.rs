@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 
 use super::assert_fails;
 
-/// An empty text is left out, but has no default.
+/// A state that cannot be decoded if its text is empty: the field is omitted, but has no default.
 #[derive(Default, Serialize, Deserialize)]
 struct Note {
     #[serde(skip_serializing_if = "String::is_empty")]
@@ -57,7 +57,7 @@ async fn an_unreadable_state_replaces_no_log_and_becomes_no_backup() {
     assert_eq!(node.read(|notes| notes.0.len()).await, Ok(1));
 }
 
-/// A command sets the depth of the state and of the output.
+/// A nested JSON state. A command sets the depth of the state and of the output.
 #[derive(Default, Serialize, Deserialize)]
 struct Deep(Value);
 

@@ -1,4 +1,4 @@
-//! The types in the table. Most are edits of the first one in their group.
+//! The sample types for the compatibility table. Most are edits of the first type in their group.
 
 use serde::{Deserialize, Serialize};
 

@@ -1,6 +1,6 @@
-//! Shapes and edits of types, and what a node makes of each.
+//! The compatibility table: shapes and edits of types, and whether a node accepts or rejects each.
 //!
-//! Each row is a variant of [`Old`] and of [`New`]. So two programs serve all rows.
+//! Each row is a variant of [`Old`] and of [`New`]. So two applications serve all rows.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::net::IpAddr;
@@ -14,7 +14,7 @@ use super::shapes::*;
 
 pub(super) struct Row {
     pub(super) stored: Old,
-    /// The value that the new program reads, or a part of its refusal.
+    /// The value that the new application reads, or a part of its rejection.
     pub(super) expected: Result<New, &'static str>,
 }
 
@@ -45,7 +45,7 @@ fn flat<T>(rest: T) -> Flat<T> {
     Flat { id: 7, rest }
 }
 
-/// serde reads such a value into a buffer before it knows its type.
+/// Wraps a value so that serde reads it into a buffer before it knows the value's type.
 fn buffered<T>(value: T) -> Internal<Field<T>> {
     Internal::Full(Field { value })
 }

@@ -8,7 +8,7 @@ use super::shapes::{DefaultZ, Point};
 use super::{Values, assert_fails};
 use crate::nodes::{SHORT_TIMEOUT, found};
 
-/// Each version converts only the one before it.
+/// A sum whose versions each convert only the previous version.
 #[derive(Default, Serialize, Deserialize)]
 struct Sum<const VERSION: u16>(u64);
 
@@ -50,7 +50,7 @@ async fn a_new_version_takes_the_snapshot_that_the_next_one_needs() {
     assert_eq!(third.apply(1).await, Ok(3));
 }
 
-/// Otherwise a new member with version 3 would get commands of version 1.
+/// If the old commands stayed, a new member with version 3 would get commands of version 1.
 #[tokio::test]
 async fn a_new_version_removes_the_old_commands_from_the_log() {
     let mut cluster = Cluster::new(1).without_snapshots();
@@ -132,7 +132,7 @@ async fn an_unfinished_upgrade_is_no_fault_and_can_be_undone() {
     assert_fails(new.timeout(SHORT_TIMEOUT).apply(1).await, "`State::needs`");
     let status = new.status().await.unwrap();
     let mut problems = status.problems.iter();
-    assert!(problems.all(|it| it.kind.disk_fault().is_none()));
+    assert!(problems.all(|problem| problem.kind.disk_fault().is_none()));
     assert!(status.problems_text().contains("snapshots wait"));
     new.backup(cluster.path().join("backup")).await.unwrap();
 

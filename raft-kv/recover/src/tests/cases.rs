@@ -1,4 +1,4 @@
-//! Chosen kinds of damage.
+//! Tests recovery from hand-picked kinds of corruption.
 
 use std::io;
 use std::ops::Range;
@@ -37,7 +37,7 @@ fn delete(number: usize) -> Operation {
 }
 
 /// A cluster with a snapshot, and without the entries before it. Its history has a deleted and an
-/// overwritten value. Unless `names_keys` is set, the history has nothing else.
+/// overwritten value. Unless `history_names_keys` is set, the history has nothing else.
 fn with_snapshot(size: usize, data: DataConfig, names_keys: bool) -> Cluster {
     let mut cluster = Cluster::new(size, data);
     cluster.execute(Operation::Grant(Grant {
@@ -65,7 +65,9 @@ fn with_snapshot(size: usize, data: DataConfig, names_keys: bool) -> Cluster {
 }
 
 fn finish(mut cluster: Cluster, operations: impl IntoIterator<Item = Operation>) -> Cluster {
-    operations.into_iter().for_each(|it| cluster.execute(it));
+    operations
+        .into_iter()
+        .for_each(|operation| cluster.execute(operation));
     cluster.replicate(0..cluster.nodes.len(), true);
     cluster.stop_all();
     cluster
@@ -101,7 +103,10 @@ fn destroy_value(disk: &SimDisk, number: usize) {
     let marker = format!("<{number}>").into_bytes();
     for file in files(disk, "data-") {
         disk.rot(&file, |bytes| {
-            if let Some(at) = bytes.windows(marker.len()).position(|it| it == marker) {
+            if let Some(at) = bytes
+                .windows(marker.len())
+                .position(|window| window == marker)
+            {
                 bytes[at] ^= 3;
             }
         });
@@ -210,7 +215,7 @@ fn the_log_is_applied_until_a_command_depends_on_a_lost_key() {
     }
 }
 
-/// `recover` of the cluster compares the revision and all keys with those without damage.
+/// `Cluster::recover_and_check` compares the revision and all keys with the uncorrupted model.
 #[test]
 fn the_log_is_applied_past_the_end_of_a_lease_if_the_revision_is_certain() {
     const LEASED: usize = KEYS - 1;
@@ -253,7 +258,10 @@ fn the_log_is_applied_past_the_end_of_a_lease_if_the_revision_is_certain() {
 
             let names = [&recovered.lost.named[..], &recovered.lost.maybe_ended].concat();
             assert_eq!(names.contains(&key(100).into()), names_keys);
-            let left = recovered.report.unapplied.map_or(0, |it| it.readable);
+            let left = recovered
+                .report
+                .unapplied
+                .map_or(0, |entries| entries.readable);
             assert_eq!(left, unapplied, "{later:?}: {recovered:?}");
         }
     }
@@ -281,7 +289,7 @@ fn a_state_that_was_completed_from_other_files_can_be_read() {
     let mut cluster = with_snapshot(1, WHOLE, true);
     let snapshot = cluster.last();
     cluster.save_history(0);
-    // This change refers to the last one of the snapshot, which a damaged history lacks.
+    // This change refers to the last change of the snapshot, which a corrupt history lacks.
     let cluster = finish(cluster, [delete(8)]);
     let disk = with_zeros(&cluster, &[block(3), block(7)]);
 
@@ -364,7 +372,7 @@ fn another_state_machine_gets_all_blocks_of_a_snapshot_or_none() {
     }
     assert!(state_on(&disk) == intact);
 
-    // What is left looks like a shorter snapshot with a damaged footer.
+    // The truncated file looks like a shorter snapshot with a corrupt footer.
     for file in files(&disk, ".snap") {
         disk.rot(&file, |bytes| bytes.truncate(block(6).start + 20));
     }
@@ -384,12 +392,13 @@ fn replaced_entries_are_not_taken_for_those_that_are_lost() {
     cluster.append(Payload::Noop);
     let cluster = finish(
         cluster,
-        [2, 3].map(|it| Operation::Put(put(it, "a"), vec![])),
+        [2, 3].map(|number| Operation::Put(put(number, "a"), vec![])),
     );
     for file in files(&cluster.disk, ".seg") {
         cluster.disk.rot(&file, |bytes| {
             let mut records = records(bytes).into_iter();
-            if let Some(first) = records.find(|it| it.entry.is_some_and(|id| id.term == 2)) {
+            if let Some(first) = records.find(|record| record.entry.is_some_and(|id| id.term == 2))
+            {
                 bytes[first.bytes].fill(0xff);
             }
         });
@@ -427,7 +436,7 @@ fn absent_voters_do_not_confirm_the_entries_of_a_deposed_leader() {
 
     cluster.term += 1;
     cluster.append(Payload::Noop);
-    let later = [2, 3, 4].map(|it| Operation::Put(put(it, "a"), vec![]));
+    let later = [2, 3, 4].map(|number| Operation::Put(put(number, "a"), vec![]));
     let cluster = finish(cluster, later);
 
     let disk = &cluster.disk;
@@ -498,7 +507,9 @@ fn a_damaged_last_write_before_a_crash_is_reported() {
     // No later write proves that this entry was complete.
     let file = &files(&crashed, ".seg")[0];
     crashed.rot(file, |bytes| {
-        let last = records(bytes).into_iter().rfind(|it| it.entry.is_some());
+        let last = records(bytes)
+            .into_iter()
+            .rfind(|record| record.entry.is_some());
         let end = last.unwrap().bytes.end;
         bytes[end - 50] ^= 3;
         bytes[end..].fill(0);
@@ -520,7 +531,7 @@ fn a_write_whose_refusal_or_reply_depends_on_a_lost_key_is_not_applied() {
         ..put(KEYS - 1, "c")
     };
 
-    // Only a user needs rights to the keys of a lease without an owner.
+    // Only a user needs permissions for the keys of a lease without an owner.
     for (user, put, obstacle) in [
         ("", with_lease.clone(), None),
         ("eve", with_lease, Some(Obstacle::NeedsLostData)),
@@ -533,7 +544,10 @@ fn a_write_whose_refusal_or_reply_depends_on_a_lost_key_is_not_applied() {
         destroy_value(&cluster.disk, KEYS - 1);
 
         let (recovered, _) = cluster.recover(&cluster.disk).unwrap();
-        assert_eq!(recovered.report.unapplied.map(|it| it.obstacle), obstacle);
+        assert_eq!(
+            recovered.report.unapplied.map(|entries| entries.obstacle),
+            obstacle
+        );
     }
 }
 
@@ -553,7 +567,7 @@ fn a_complete_older_state_is_reported_with_the_way_to_it() {
     damage_entry(&disk, gap, 0xff);
     for file in files(&disk, ".snap")
         .iter()
-        .filter(|it| it.starts_with(dir(0)))
+        .filter(|file| file.starts_with(dir(0)))
     {
         disk.rot(file, |bytes| *bytes = cluster.disk.content(file).unwrap());
     }
@@ -633,7 +647,7 @@ fn a_start_reuses_a_compacted_segment_if_the_disk_has_no_space_for_another() {
     assert!(disk.files().contains(&next), "no start has begun a segment");
 }
 
-/// A damaged large value does not stop a start.
+/// A corrupt large value does not prevent a node from starting.
 #[test]
 fn an_ordinary_start_keeps_the_last_copy_of_a_value() {
     let mut cluster = Cluster::new(1, CHECKPOINTS);
@@ -647,7 +661,8 @@ fn an_ordinary_start_keeps_the_last_copy_of_a_value() {
     let mut saved = 0;
     for number in 0..24 {
         let disk = &cluster.disk.fork();
-        // The start needs a file for the next segment. It could reuse one, and has no use for another.
+        // The start needs a file for the next segment. It could reuse one, and has no use for
+        // another.
         let segments = files(disk, ".seg");
         disk.lose(segments.last().unwrap());
         disk.rot(&segments[0], |bytes| bytes[20] ^= 3);

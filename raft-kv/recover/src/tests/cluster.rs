@@ -78,7 +78,9 @@ fn summary(head: &SnapshotHead) -> Summary {
 
 fn apply(state: &mut Sessions<Store>, entry: &Entry) {
     match &entry.payload {
-        Payload::Command(command) => drop(state.apply(entry.id, command).unwrap()),
+        Payload::Command(command) => {
+            state.apply(entry.id, command).unwrap();
+        }
         _ => state.skip(entry.id),
     }
 }
@@ -243,7 +245,9 @@ impl Cluster {
             };
             let applied = node.state.applied();
             let entries = self.log[applied.0 as usize..].to_vec();
-            entries.iter().for_each(|it| apply(&mut node.state, it));
+            entries
+                .iter()
+                .for_each(|entry| apply(&mut node.state, entry));
 
             let commit = if commits { self.last().index } else { Index(1) };
             self.write(number, &entries, commit);
@@ -366,12 +370,16 @@ impl Cluster {
 
         for item in saved.items() {
             let key = item.key().escape_ascii();
-            let expected = model.item(item.key());
-            let expected = expected.unwrap_or_else(|| panic!("{key} is back: {recovered:?}"));
+            let expected = model
+                .item(item.key())
+                .unwrap_or_else(|| panic!("{key} is back: {recovered:?}"));
             let value = |item: &Item| item.read_value().unwrap().to_vec();
             assert_eq!((item.id(), value(item)), (expected.id(), value(expected)));
 
-            let is_renumbered = lost.renumbered.iter().any(|it| it == item.key());
+            let is_renumbered = lost
+                .renumbered
+                .iter()
+                .any(|renumbered| renumbered == item.key());
             assert!(is_renumbered || item.metadata() == expected.metadata());
         }
 
@@ -380,7 +388,7 @@ impl Cluster {
         let lacking: BTreeSet<&[u8]> = lacking.filter(|key| saved.item(key).is_none()).collect();
         assert!(named.is_subset(&lacking), "{recovered:?}");
         let mut unnamed = &lacking - &named;
-        unnamed.retain(|key| !lost.maybe_ended.iter().any(|it| it == key));
+        unnamed.retain(|key| !lost.maybe_ended.iter().any(|ended| ended == key));
         for key in &unnamed {
             assert!(lost.ranges.iter().any(|range| range.contains(key)));
         }
@@ -405,7 +413,7 @@ impl Cluster {
             let newest = recovered
                 .report
                 .unapplied
-                .map_or(backup.last, |it| it.newest);
+                .map_or(backup.last, |entries| entries.newest);
             assert_eq!(newest.term, backup.last.term, "replaced: {recovered:?}");
         }
         if let Some(entries) = recovered.report.unapplied {

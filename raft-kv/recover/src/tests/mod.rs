@@ -1,4 +1,4 @@
-//! Recovers damaged directories on a simulated disk, and compares the results with a model.
+//! Recovers corrupt directories on a simulated disk, and compares the results with a model.
 
 mod cases;
 mod cluster;

@@ -1,4 +1,4 @@
-//! Any damage in any files, with starts in between.
+//! Tests recovery from random corruption in any file, with node starts in between.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -15,7 +15,7 @@ use super::super::{Obstacle, RecoverError, Recovered};
 use super::cluster::{CHECKPOINTS, Cluster, WHOLE, dir};
 use fastrand::Rng;
 
-/// This many cases damage the directories of the same cluster.
+/// The number of test cases that corrupt the directories of the same cluster.
 const CASES_PER_CLUSTER: u64 = 20;
 /// A group of a data file lies within this distance of each of its values.
 const GROUP_BYTES_MAX: usize = 2000;
@@ -109,7 +109,7 @@ fn random_cluster(seed: u64) -> Cluster {
 
     for _ in 0..rng.usize(2..8) {
         let node = rng.usize(0..size);
-        let are_all_running = cluster.nodes.iter().filter(|it| it.is_some()).count() == 3;
+        let are_all_running = cluster.nodes.iter().filter(|node| node.is_some()).count() == 3;
         if are_all_running && rng.bool() {
             add_dead_branch(&mut cluster, rng, node);
         } else if rng.u8(0..4) == 0 {
@@ -143,8 +143,8 @@ fn random_cluster(seed: u64) -> Cluster {
 struct Damage(BTreeMap<PathBuf, Vec<Range<usize>>>);
 
 impl Damage {
-    /// Damages some files. Half of the time, all nodes lose the same part of a file, as far as they
-    /// have it.
+    /// Corrupts some files. Half of the time, all nodes lose the same part of a file, as far as
+    /// they have it.
     fn random(disk: &SimDisk, rng: &mut Rng) -> Self {
         let mut damage = Self::default();
         for _ in 0..[1, 3, 6, 12][rng.usize(0..4)] {
@@ -162,7 +162,7 @@ impl Damage {
             damage.hit(disk, file, at, how);
 
             let part = content.get(at..at + 24).filter(|_| rng.bool());
-            for other in files.iter().filter(|it| it.parent() != file.parent()) {
+            for other in files.iter().filter(|other| other.parent() != file.parent()) {
                 if let Some(at) = part.and_then(|part| find(&disk.content(other)?, part)) {
                     damage.hit(disk, other, at, how);
                 }
@@ -189,7 +189,11 @@ impl Damage {
     fn lose_directories(&mut self, disk: &SimDisk, rng: &mut Rng, size: usize) {
         let kept = rng.usize(0..size);
         for node in (0..size).filter(|&node| node != kept && rng.bool()) {
-            for file in disk.files().iter().filter(|it| it.starts_with(dir(node))) {
+            for file in disk
+                .files()
+                .iter()
+                .filter(|file| file.starts_with(dir(node)))
+            {
                 self.hit(disk, file, 0, 10);
             }
         }
@@ -234,7 +238,7 @@ fn find(content: &[u8], part: &[u8]) -> Option<usize> {
     windows.position(|window| window[0] == part[0] && window == part)
 }
 
-/// Where the copies of everything were before the damage.
+/// The locations of all copies of entries, snapshots and values before the corruption.
 #[derive(Default)]
 struct Copies {
     entries: BTreeMap<LogId, Vec<(PathBuf, Range<usize>)>>,
@@ -279,7 +283,7 @@ impl Copies {
 
         let states = copies.snapshots.keys().map(|last| &cluster.states[last]);
         let values: BTreeSet<_> = states
-            .flat_map(|it| it.items().map(start_of_value))
+            .flat_map(|state| state.items().map(start_of_value))
             .collect();
         for value in values {
             let groups = data.iter().filter_map(|(file, content)| {
@@ -334,7 +338,9 @@ fn check_progress(cluster: &Cluster, copies: &Copies, damage: &Damage, outcome: 
     for base in bases.chain([LogId::ZERO]) {
         let state = &cluster.states[&base];
         let is_whole = state.items().all(|item| copies.has_value(item, damage));
-        let later = cluster.log[base.index.0 as usize..].iter().map(|it| it.id);
+        let later = cluster.log[base.index.0 as usize..]
+            .iter()
+            .map(|entry| entry.id);
         let readable = later.take_while(|&id| copies.count_of(id, damage) > 0);
         let reachable = readable.last().unwrap_or(base);
 
@@ -382,7 +388,10 @@ fn check_progress(cluster: &Cluster, copies: &Copies, damage: &Damage, outcome: 
     if let Ok((recovered, _)) = outcome
         && let Some(entries) = recovered.report.unapplied
         && entries.obstacle == Obstacle::Unreadable
-        && cluster.log.iter().any(|it| it.id == recovered.backup.last)
+        && cluster
+            .log
+            .iter()
+            .any(|entry| entry.id == recovered.backup.last)
         && let Some(next) = cluster.log.get(entries.first.0 as usize - 1)
     {
         assert_eq!(copies.count_of(next.id, damage), 0, "{recovered:?}");
@@ -398,7 +407,8 @@ fn check_reported_end(cluster: &Cluster, copies: &Copies, damage: &Damage, outco
 
     let mut entries = cluster.log.iter().map(|entry| entry.id);
     let newest = entries.rfind(|&id| copies.count_of(id, damage) > 0);
-    let reported = (recovered.report.unapplied).map_or(recovered.backup.last, |it| it.newest);
+    let reported =
+        (recovered.report.unapplied).map_or(recovered.backup.last, |entries| entries.newest);
     assert!(Some(reported) >= newest, "{newest:?}: {recovered:?}");
 }
 
@@ -453,14 +463,14 @@ fn any_damage_costs_only_what_has_no_copy_and_a_start_costs_nothing() {
         check_reported_end(cluster, copies, &damage, &outcome);
         *kinds.entry(kind_of(&outcome)).or_default() += 1;
 
-        // A second start meets what the first repair has left, with more damage.
+        // A second start finds the result of the first repair, with more corruption.
         for is_damaged_again in [false, true] {
             if is_damaged_again {
                 Damage::random(&disk, rng);
                 outcome = cluster.recover(&disk);
             }
             for node in 0..cluster.nodes.len() {
-                if disk.files().iter().any(|it| it.starts_with(dir(node))) {
+                if disk.files().iter().any(|file| file.starts_with(dir(node))) {
                     Cluster::start(&disk, node);
                 }
             }

@@ -1,4 +1,4 @@
-//! Commands, and the rights that each of their parts needs.
+//! Tests of the permissions that each part of a command needs.
 
 use super::*;
 
@@ -177,7 +177,7 @@ fn a_command_needs_the_rights_to_all_of_its_parts() {
         }
         for stranger in ["other", "stranger", ""] {
             let mut node = Node::closed(&all);
-            // A stranger gets no session. The leader's own commands have none either.
+            // An unknown user gets no session. The leader's own commands have none either.
             let refused = node.backend.machine.execute_for(
                 raft_core::Index(99),
                 stranger.as_bytes(),
@@ -189,7 +189,7 @@ fn a_command_needs_the_rights_to_all_of_its_parts() {
     }
 }
 
-/// A command of a client without TLS may be applied after access was closed.
+/// A command of a client without TLS may be applied after authentication was enabled.
 #[test]
 fn after_closing_only_leaders_need_no_name() {
     let mut node = Node::closed(&[]);
@@ -228,7 +228,7 @@ fn after_closing_only_leaders_need_no_name() {
         let expired = Reply::Session(SessionReply::Expired);
         assert_eq!(node.apply_any(&wire::encode_command(&command)), expired);
     }
-    // While access is open, only the document is protected.
+    // While authentication is disabled, only the access document is protected.
     let mut open = Node::open();
     let reply = open.apply(&own(Operation::Compact(Compact { revision: 1 })));
     assert!(matches!(reply, CommandReply::Compacted(_)));

@@ -1,4 +1,5 @@
-//! Changes of the access document, tokens, and what open access counts.
+//! Tests of changes to the access document, of tokens, and of the denials that are counted while
+//! authentication is disabled.
 
 use std::sync::Arc;
 
@@ -62,7 +63,7 @@ fn only_admin_changes_the_document_even_while_access_is_open() {
     );
 }
 
-/// Otherwise, the user would keep its tokens.
+/// A user that is both removed and listed would keep its tokens.
 #[test]
 fn a_user_cannot_be_removed_and_kept() {
     let access = Access {
@@ -165,7 +166,7 @@ fn a_revoked_or_expired_token_is_refused_at_once() {
 }
 
 /// A follower admits a read by the rules that it knows, and applies further entries before it
-/// answers.
+/// serves the read.
 #[tokio::test]
 async fn a_token_that_is_revoked_while_a_read_waits_reads_nothing() {
     let mut node = Node::closed(&["r:/a"]);
@@ -198,7 +199,7 @@ async fn a_token_that_is_revoked_while_a_read_waits_reads_nothing() {
     assert_eq!(response.body, Err(RequestError::Unauthenticated));
 }
 
-/// Otherwise, the leader would not count them, and closing access could lock their users out.
+/// The leader must count the denials of all reads, or enabling authentication could lock users out.
 #[test]
 fn a_follower_passes_reads_on_while_rights_are_tried_out() {
     let read = Request::App(KvRequest::Read {
@@ -255,7 +256,7 @@ fn open_access_counts_what_would_be_refused() {
     assert_eq!((left.len(), left[0].last.user.as_str()), (1, "web"));
 }
 
-/// A restored backup has the same users, and a closed cluster stays closed.
+/// A restored backup has the same users, and authentication stays enabled.
 #[test]
 fn a_snapshot_contains_the_users() {
     let mut node = Node::closed(&["rw:/web"]);

@@ -1,6 +1,6 @@
-//! Every kind of request, sent by users with and without the rights that it needs. The requests
-//! take the same path as on a node: admission, then the session and the store, or the answer to a
-//! read.
+//! Every kind of request, sent by users with and without the permissions that it needs. The
+//! requests take the same path as on a node: admission, then the session and the store, or the read
+//! path.
 //!
 //! The tables cover known vulnerabilities of etcd and Consul:
 //!
@@ -38,7 +38,8 @@ struct Node {
     watchers: Watchers<u64>,
 }
 
-/// Its store keeps no changes for history files, because these tests write none.
+/// Creates a backend whose store keeps no changes for history files, because these tests write
+/// none.
 fn backend() -> StoreBackend {
     let mut backend = KvService::application(&StoreConfig::default(), None).backend;
     backend.machine = with_sessions(Settings::default());
@@ -86,7 +87,7 @@ fn command(user: &str, operation: Operation) -> Request {
 }
 
 impl Node {
-    /// A node with closed access. The user `other` may do what `web` may not.
+    /// A node with authentication enabled. The user `other` may do what `web` may not.
     fn closed(web: &[&str]) -> Self {
         let mut node = Self::open();
         node.set_access(access(true, [("web", web), ("other", &["rw:/other/*"])]));
@@ -157,7 +158,8 @@ impl Node {
             principal: caller(user).user,
             operation: Some(operation),
         };
-        // The leader's early check is a test of its own. Here, the replicas have to refuse.
+        // The leader's early check has a test of its own. Here, the replicas have to reject the
+        // command.
         match self.apply(&wire::encode_command(&command)) {
             CommandReply::Refused(Refusal::Forbidden(denied)) => {
                 Err(RequestError::App(KvError::Forbidden(denied)))
@@ -241,7 +243,7 @@ impl Node {
     }
 }
 
-/// What a node knows that has heard its leader just now.
+/// The view of a node that has just heard from its leader.
 fn observed(leads: bool) -> Observed {
     Observed {
         header: Header::default(),

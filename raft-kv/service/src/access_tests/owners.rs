@@ -52,14 +52,15 @@ fn a_user_can_neither_use_nor_inspect_the_lease_of_another() {
         other => panic!("{other:?}"),
     };
     assert_eq!(shown(&mut node), ["/web"]);
-    // Without the right to read a key, its owner does not see its name any more.
+    // Without permission to read a key, the lease's owner no longer sees the key's name.
     let mut access = node.backend.machine.rules().access().clone();
     access.users.insert("web".into(), user(&["w:/web"]));
     node.set_access(access);
     assert!(shown(&mut node).is_empty());
 }
 
-/// While a right lasted, its user has bound a key to a lease. Revoking the lease deletes the key.
+/// A user has bound a key to a lease, and then lost its permission. Revoking the lease would delete
+/// the key.
 #[test]
 fn a_taken_right_also_covers_the_keys_of_leases() {
     let mut node = Node::closed(&["rw:/shared*", "rw:/web"]);
@@ -158,7 +159,8 @@ fn what_has_no_owner_goes_to_the_first_user() {
     ));
 }
 
-/// Otherwise, a user without rights could revoke the lease after the closing, and so delete them.
+/// Otherwise, a user without permissions could revoke the lease after authentication is enabled,
+/// and so delete its keys.
 #[test]
 fn while_access_is_open_a_lease_goes_only_to_a_user_with_rights_to_its_keys() {
     let mut node = Node::open();

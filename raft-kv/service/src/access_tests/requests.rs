@@ -170,7 +170,7 @@ fn every_request_is_checked_for_every_user() {
             needs == Needs::Admin,
             "{name}"
         );
-        // A node that acts for no user has no rights either.
+        // A node that acts for no user has no permissions either.
         for no_rights in ["other", NODE] {
             assert_eq!(
                 is_refused(&ask(Some(no_rights))),
@@ -235,13 +235,15 @@ fn a_common_name_cannot_administer_while_access_is_open() {
     assert!(!is_denied(&command("web", compact)));
 }
 
-/// A session command that is refused when it is applied gets the answer for an unknown session.
+/// Whether a request was denied. A session command that is denied when it is applied gets the reply
+/// for an unknown session.
 fn is_refused(result: &Result<Option<Reply>, RequestError>) -> bool {
     let expired = Reply::Session(SessionReply::Expired);
     is_forbidden(result) || *result == Ok(Some(expired))
 }
 
-/// Until the new rights are known, a command that was admitted with the old ones may be in the log.
+/// Until the new permissions are known, a command that was admitted with the old ones may be in the
+/// log.
 #[test]
 fn a_leader_refuses_early_what_its_state_forbids() {
     let node = Node::closed(&["rw:/a"]);
@@ -253,7 +255,7 @@ fn a_leader_refuses_early_what_its_state_forbids() {
         refused,
         Err(RequestError::App(KvError::Forbidden(_)))
     ));
-    // A follower may not know the newest rights.
+    // A follower may not know the newest permissions.
     assert!(node.admit(Some(&web), &command("web", "/b"), false).is_ok());
     // The name in the command has to be that of the connection.
     for other in ["other", ADMIN, ""] {
@@ -270,7 +272,7 @@ fn a_transaction_that_writes_is_refused_as_a_read() {
     assert!(matches!(refused, Err(RequestError::Invalid(_))));
 }
 
-/// A node may start with a state from before the closing.
+/// A node may start with a state from before authentication was enabled.
 #[test]
 fn a_node_that_may_not_know_all_rights_reveals_nothing() {
     let read = |freshness| {
@@ -316,7 +318,7 @@ fn a_node_that_may_not_know_all_rights_reveals_nothing() {
             let is_closed = node.backend.machine.rules().is_closed();
             assert_eq!(refuses(&node, isolated, ADMIN, request), is_closed);
         }
-        // These are checked against the state that answers them.
+        // These requests are checked against the state that serves them.
         assert!(!refuses(
             &node,
             started,
@@ -394,7 +396,7 @@ fn a_leader_confirms_only_for_known_users() {
     };
     assert!(is_admitted("web", true) && !is_admitted("stranger", true));
 
-    // A follower names the leader. A new leader checks the state that it answers from.
+    // A follower names the leader. A new leader checks the state that it serves from.
     assert!(is_admitted("stranger", false));
     assert_eq!(node.read("web", &confirm(false)), Ok(Reply::Confirmed));
     let refused = node.read("stranger", &confirm(false)).unwrap_err();

@@ -1,11 +1,13 @@
-//! Chooses which unsynced watcher receives changes next, and limits the memory for messages.
+//! Flow control for watches: limits the memory for messages in flight, and chooses which unsynced
+//! watcher receives changes next.
 //!
 //! A message is in flight until its connection has queued it for sending. Each connection has a
 //! window: the most bytes that may be in flight before it has to wait. All windows become smaller
 //! when much is in flight to all connections together. But a connection without messages in flight
 //! may always receive one revision. So a client that does not read delays nobody else.
 //!
-//! Users take turns, and so do the connections of each user and the watchers of each connection.
+//! Users share the node by fair queueing. The connections of each user, and the watchers of each
+//! connection, are served round-robin.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
@@ -18,34 +20,34 @@ use crate::fair_queue::FairQueue;
 /// Identifies a watch by its connection and the id of the request that started it.
 pub type WatchId<C> = (C, u64);
 
-/// A window is at most this part of the memory that is left for all connections.
+/// A connection's window is at most the capacity left for all connections, divided by this.
 const WINDOW_SHARE: u64 = 16;
 
-/// The connections that wait for changes, or have messages in flight.
+/// The flow control state of all connections that have unsynced watchers or messages in flight.
 #[derive(Debug)]
 pub(super) struct Connections<C> {
     flows: BTreeMap<C, Flow>,
-    /// The connections that have unsynced watchers and a free window. Others may still be in the
-    /// queue too, until it is their turn.
+    /// The fair queue of connections that have unsynced watchers and a free window. A connection
+    /// that no longer qualifies is removed when it reaches the front.
     ready: FairQueue<C>,
-    /// The bytes in flight to all connections. One that exceeds its window counts only once, so
-    /// that a huge revision does not stop the others.
+    /// The bytes in flight to all connections. Each counts with at most one window, so that a huge
+    /// revision does not stop the others.
     in_flight: u64,
     bounds: Bounds,
 }
 
-/// The watches and messages of a connection.
+/// The unsynced watchers of one connection, and its bytes in flight.
 #[derive(Debug, Default)]
 struct Flow {
     user: Bytes,
     /// Whether the connection is in the queue.
     is_queued: bool,
     in_flight: u64,
-    /// The part of these bytes up to the end of the last regular progress message.
+    /// The bytes in flight up to the end of the last regular progress message.
     up_to_progress: u64,
-    /// The request ids of its unsynced watchers.
+    /// The request ids of the connection's unsynced watchers.
     unsynced: BTreeSet<u64>,
-    /// The request id of the watcher that had the last turn.
+    /// The request id of the watcher that was served last.
     last_turn: Option<u64>,
 }
 
@@ -59,7 +61,7 @@ impl<C> Connections<C> {
         }
     }
 
-    /// The most bytes in flight to a connection that may receive more.
+    /// The current window: a connection with more bytes in flight must wait.
     pub(super) fn window(&self) -> u64 {
         let left = self
             .bounds
@@ -86,7 +88,7 @@ impl<C: Ord + Copy> Connections<C> {
         }
     }
 
-    /// Reports that a message is in flight.
+    /// Counts a new message of `bytes` as in flight to a connection.
     pub(super) fn sent(&mut self, connection: C, bytes: u64) {
         let flow = self.flows.entry(connection).or_default();
         let window = self.bounds.window_bytes;
@@ -95,7 +97,7 @@ impl<C: Ord + Copy> Connections<C> {
         self.in_flight += flow.in_flight.min(window);
     }
 
-    /// Reports that the last message in flight is a regular progress message.
+    /// Records that the connection's newest message in flight is a regular progress message.
     pub(super) fn sent_progress(&mut self, connection: C) {
         if let Some(flow) = self.flows.get_mut(&connection) {
             flow.up_to_progress = flow.in_flight;
@@ -108,8 +110,8 @@ impl<C: Ord + Copy> Connections<C> {
         flow.is_some_and(|flow| flow.up_to_progress > 0)
     }
 
-    /// Reports that a message is no longer in flight. Returns whether a watcher can receive changes
-    /// that had to wait.
+    /// Records that a message is no longer in flight. Returns whether that has unblocked an
+    /// unsynced watcher.
     pub(super) fn taken(&mut self, connection: C, bytes: u64) -> bool {
         let Some(flow) = self.flows.get_mut(&connection) else {
             return false;
@@ -148,8 +150,8 @@ impl<C: Ord + Copy> Connections<C> {
                 return true;
             }
 
-            // Its watchers have ended or are synced, or its window has become smaller. Then it
-            // waits until a message is taken.
+            // The connection's watchers have ended or are synced, or its window has shrunk. In the
+            // last case, it is queued again when a message is sent.
             flow.is_queued = false;
             self.ready.pop();
             self.update(connection);
@@ -157,7 +159,7 @@ impl<C: Ord + Copy> Connections<C> {
         false
     }
 
-    /// Returns the unsynced watcher whose turn it is, and its user. Report the work for it with
+    /// Returns the unsynced watcher to serve next, and its user. Report the work for it with
     /// [`add_work`](Self::add_work).
     pub(super) fn next(&mut self) -> Option<(Bytes, WatchId<C>)> {
         if !self.has_ready() {
@@ -166,7 +168,7 @@ impl<C: Ord + Copy> Connections<C> {
         let (user, connection) = self.ready.pop()?;
         let flow = self.flows.get_mut(&connection)?;
 
-        // The watches of a connection take turns, too.
+        // The watches of a connection are served round-robin.
         let request_id = after(&flow.unsynced, flow.last_turn)?;
         flow.last_turn = Some(request_id);
         self.ready.push(&user, connection);
@@ -178,8 +180,8 @@ impl<C: Ord + Copy> Connections<C> {
         self.ready.add_work(user, work as u64);
     }
 
-    /// Queues a connection if it is ready, and forgets it if nothing is left. Returns whether it
-    /// was queued.
+    /// Queues a connection that has become ready, or forgets it if it has neither unsynced watchers
+    /// nor messages in flight. Returns whether it was queued.
     fn update(&mut self, connection: C) -> bool {
         let has_capacity = self.has_capacity(connection);
         let Some(flow) = self.flows.get_mut(&connection) else {
@@ -201,7 +203,7 @@ impl<C: Ord + Copy> Connections<C> {
     }
 }
 
-/// The first element after the last one, or else the first of all.
+/// The first element after `last`, wrapping around to the first of all.
 fn after<T: Ord + Copy>(all: &BTreeSet<T>, last: Option<T>) -> Option<T> {
     let later = last.and_then(|last| all.range((Bound::Excluded(last), Bound::Unbounded)).next());
     later.or(all.first()).copied()

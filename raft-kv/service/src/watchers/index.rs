@@ -8,10 +8,10 @@ use raft_kv_api::{Event, KeyRange};
 
 use super::MESSAGE_WORK;
 
-/// The number of ranges that can be compared with a key in the time for one unit of work.
+/// How many ranges can be compared with a key in one unit of work.
 const RANGES_PER_WORK: usize = 8;
 
-/// Finds the watchers of a key.
+/// Maps a changed key to its watchers: those of the key itself, of a prefix, or of a range.
 #[derive(Debug)]
 pub(super) struct Index<K> {
     keys: BTreeMap<Bytes, BTreeSet<K>>,
@@ -47,7 +47,7 @@ impl<K: Ord + Copy> Index<K> {
                 }
                 add(&mut self.prefixes, prefix, watcher);
             }
-            // Everyone may watch a range that can contain no key. It must not take time.
+            // An empty range is not indexed. Every user may watch one, so it must cost no time.
             range if range_ends(range).is_none() => {}
             range @ KeyRange::Range(..) => {
                 self.ranges.insert(watcher, range.clone());
@@ -57,7 +57,9 @@ impl<K: Ord + Copy> Index<K> {
 
     pub(super) fn remove(&mut self, watcher: K, watched: &KeyRange) {
         match watched {
-            KeyRange::Key(key) => drop(take(&mut self.keys, key, watcher)),
+            KeyRange::Key(key) => {
+                take(&mut self.keys, key, watcher);
+            }
             KeyRange::Prefix(prefix) => {
                 if take(&mut self.prefixes, prefix, watcher)
                     && let Some(count) = self.lengths.get_mut(&prefix.len())
@@ -68,7 +70,9 @@ impl<K: Ord + Copy> Index<K> {
                     }
                 }
             }
-            KeyRange::Range(..) => drop(self.ranges.remove(&watcher)),
+            KeyRange::Range(..) => {
+                self.ranges.remove(&watcher);
+            }
         }
     }
 
@@ -87,13 +91,13 @@ impl<K: Ord + Copy> Index<K> {
         }
     }
 
-    /// About how much work it is to copy an event for its watchers.
+    /// Estimates the work to copy an event to all of its watchers.
     pub(super) fn work(&self, event: &Event) -> usize {
         let watchers = self.sets(key(event)).map(BTreeSet::len).sum::<usize>();
         watchers * MESSAGE_WORK + self.ranges.len() / RANGES_PER_WORK
     }
 
-    /// The watchers of an event's key, and all watchers of ranges.
+    /// The watchers that may match an event: those of its key and prefixes, and all range watchers.
     pub(super) fn close(&self, event: &Event) -> Vec<K> {
         let ranges = self.ranges.keys();
         self.sets(key(event))
@@ -120,9 +124,10 @@ fn key(event: &Event) -> &Bytes {
 
 fn add<K: Ord>(sets: &mut BTreeMap<Bytes, BTreeSet<K>>, name: &Bytes, watcher: K) {
     // Copy the key: it is a slice of a received frame, and would keep the whole frame in memory.
-    match sets.get_mut(name) {
-        Some(set) => drop(set.insert(watcher)),
-        None => drop(sets.insert(Bytes::copy_from_slice(name), BTreeSet::from([watcher]))),
+    if let Some(set) = sets.get_mut(name) {
+        set.insert(watcher);
+    } else {
+        sets.insert(Bytes::copy_from_slice(name), BTreeSet::from([watcher]));
     }
 }
 

@@ -1,4 +1,4 @@
-//! Splits changes into messages of limited size.
+//! Splits a watcher's changes into messages of limited size.
 
 use std::mem::size_of;
 
@@ -6,16 +6,17 @@ use bytes::Bytes;
 use raft_kv_api::wire::CLIENT_FRAME_BYTES_MAX;
 use raft_kv_api::{Change, Event, KEY_BYTES_MAX, KeyValue, VALUE_BYTES_MAX, WatchReply};
 
-/// The most bytes of events in a message, though one event is always allowed. It is far below the
-/// limit of a client's frames.
+/// The maximum size of the events in a message, though one event is always allowed. It is far below
+/// the limit on a client's frames.
 pub(super) const MESSAGE_BYTES_MAX: u64 = 512 << 10;
-// The largest event with its previous value must fit into a frame. A client that refused it would
-// request it again and again.
+// The largest event with its previous value must fit into a frame. A client that rejected the frame
+// would request the event again and again.
 const _: () =
     assert!(2 * (KEY_BYTES_MAX + VALUE_BYTES_MAX) + (64 << 10) <= CLIENT_FRAME_BYTES_MAX as usize);
 
-/// Splits changes into messages of limited size.
-pub(super) fn messages(
+/// Splits changes into messages of about `message_bytes_max`, and returns each with its size.
+/// `is_unfinished` tells whether more events of the last revision follow.
+pub(super) fn split_into_messages(
     changes: Vec<Change>,
     want_previous: bool,
     message_bytes_max: u64,
@@ -84,7 +85,7 @@ fn shown(mut event: Event, want_previous: bool) -> Event {
     event
 }
 
-/// About how much memory an event takes until it is encoded. Its encoding is smaller.
+/// Estimates the memory that an event takes until it is encoded. Its encoding is smaller.
 fn event_bytes(event: &Event) -> u64 {
     let kv = |kv: &KeyValue| kv.key.len() + kv.value.len();
     let bytes = match event {

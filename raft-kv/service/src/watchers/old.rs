@@ -1,6 +1,7 @@
-//! Unsynced watchers whose next changes are only in files, have evicted values, or are too many to
-//! be sent at once. Another thread reads for one of them at a time, so their number does not matter
-//! for the memory. Users take turns, and so do the watchers of each user.
+//! Background reads for unsynced watchers whose next changes are only in files, have evicted
+//! values, or are too many to be sent at once. A thread reads for one watcher at a time, so the
+//! memory does not depend on their number. It serves users round-robin, and likewise the watchers
+//! of each user.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -14,15 +15,15 @@ use raft_kv_store::{Item, Store};
 
 use super::{Notifications, WatchId, Watcher, Watchers};
 
-/// How often watchers try again whose changes the node still has to fetch, in milliseconds.
+/// The retry interval of watchers whose changes the node still has to fetch, in milliseconds.
 const RETRY_MS: u64 = 500;
 
-/// A read of the next changes for a watcher.
+/// A read of a watcher's next changes, which runs on a background thread.
 #[derive(Debug)]
 pub enum OldRead {
-    /// They are in history files.
+    /// The changes are in history files.
     Changes(WatchRead),
-    /// They are in memory. Some of their values may be evicted.
+    /// The changes are in memory, but some of their values may be evicted.
     Values {
         changes: Vec<(Revision, KeyChange)>,
         want_previous: bool,
@@ -81,7 +82,7 @@ impl OldRead {
         }
     }
 
-    /// Reads the changes. Waits for the disk.
+    /// Reads the changes. Blocks on disk I/O.
     ///
     /// # Errors
     /// A file cannot be read.
@@ -119,10 +120,10 @@ impl Watcher {
     }
 }
 
-/// The watchers that wait for files.
+/// The watchers that wait for a background read, and the read in progress.
 #[derive(Debug)]
 pub(super) struct OldWatchers<C> {
-    /// By user and turn. None sorts first, and is only used to find a user.
+    /// The waiting watchers, ordered by user and ticket. An id of None only appears in search keys.
     queue: BTreeSet<(Bytes, u64, Option<WatchId<C>>)>,
     turns: u64,
     last_user: Bytes,
@@ -131,7 +132,7 @@ pub(super) struct OldWatchers<C> {
     retry_at_ms: u64,
     /// The stalled watchers that are due for a retry.
     retrying: BTreeSet<WatchId<C>>,
-    /// The watcher for which the thread reads, with its turn.
+    /// The watcher whose read is in progress, with its ticket.
     reading: Option<(WatchId<C>, u64)>,
     read: Option<OldRead>,
     result: Option<io::Result<WatchChunk>>,
@@ -168,21 +169,21 @@ impl<C: Ord + Copy> OldWatchers<C> {
         self.retrying.remove(&id);
     }
 
-    /// Whether something is left for the next round.
+    /// Whether a read can start, or watchers are due for a retry, so that another round is needed.
     pub(super) fn has_work(&self) -> bool {
         self.is_ready() || !self.retrying.is_empty()
     }
 
-    /// Whether another read could begin.
+    /// Whether a watcher is queued, and no read is in progress.
     fn is_ready(&self) -> bool {
         self.reading.is_none() && !self.queue.is_empty()
     }
 
-    /// Removes the first watcher of the next user.
+    /// Dequeues the oldest watcher of the next user, in round-robin order.
     fn pop(&mut self) -> Option<WatchId<C>> {
         let after_last = (self.last_user.clone(), u64::MAX, None);
-        let next = self.queue.range(after_last..).next();
-        let next = next.or(self.queue.first())?.clone();
+        let of_later_user = self.queue.range(after_last..).next();
+        let next = of_later_user.or(self.queue.first())?.clone();
         self.queue.remove(&next);
         self.last_user = next.0;
         next.2
@@ -190,18 +191,19 @@ impl<C: Ord + Copy> OldWatchers<C> {
 }
 
 impl<C: Ord + Copy> Watchers<C> {
-    /// The read that the last [`poll`](Self::poll) wants, if any. Run it on another thread, and
-    /// pass its result to [`finish_read`](Self::finish_read).
+    /// Takes the background read that the last [`poll`](Self::poll) has prepared, if any. Run it on
+    /// another thread, and pass its result to [`finish_read`](Self::finish_read).
     pub fn take_read(&mut self) -> Option<OldRead> {
         self.old.read.take()
     }
 
-    /// Passes the result of a read. Call [`poll`](Self::poll) soon.
+    /// Stores the result of a background read, which the next [`poll`](Self::poll) delivers.
     pub fn finish_read(&mut self, result: io::Result<WatchChunk>) {
         self.old.result = Some(result);
     }
 
-    /// Creates the messages with what was read. The rights must have been checked in this round.
+    /// Retries stalled watchers, and creates the messages for a finished background read. The
+    /// permissions must have been checked in this round.
     pub(super) fn notify_old(&mut self, now_ms: u64, notifications: &mut Notifications<C>) {
         if now_ms >= self.old.retry_at_ms && self.old.retrying.is_empty() {
             self.old.retry_at_ms = now_ms + RETRY_MS;
@@ -223,7 +225,11 @@ impl<C: Ord + Copy> Watchers<C> {
             return;
         };
         // The watch may have ended, and another one may have its id.
-        let Some(watcher) = self.watchers.get_mut(&id).filter(|it| it.turn == turn) else {
+        let Some(watcher) = self
+            .watchers
+            .get_mut(&id)
+            .filter(|watcher| watcher.turn == turn)
+        else {
             return;
         };
 
@@ -236,7 +242,8 @@ impl<C: Ord + Copy> Watchers<C> {
         watcher.next = next.revision;
         watcher.next_nth = next.nth;
         if changes.is_empty() {
-            // The client would take a long silence for a failure, and begin again elsewhere.
+            // Report progress, or the client would take the long silence for a failure, and switch
+            // nodes.
             let revision = next.revision - 1;
             self.push(id, Ok(WatchReply::Progress { revision }), 0, notifications);
         }
@@ -267,7 +274,7 @@ impl<C: Ord + Copy> Watchers<C> {
         })
     }
 
-    /// Prepares the read for the watcher whose turn it is, unless one is in progress.
+    /// Prepares the background read for the next queued watcher, unless a read is in progress.
     pub(super) fn read_old(
         &mut self,
         store: &Store,
@@ -293,7 +300,9 @@ impl<C: Ord + Copy> Watchers<C> {
                     self.old.reading = Some((id, watcher.turn));
                     self.old.read = Some(self.read_for(watcher, store.history(), archive));
                 }
-                Err(Unavailable::NotYet) => drop(self.old.stalled.insert(id)),
+                Err(Unavailable::NotYet) => {
+                    self.old.stalled.insert(id);
+                }
                 Err(gone) => {
                     self.end(id);
                     self.push(id, Err(gone.into()), 0, notifications);

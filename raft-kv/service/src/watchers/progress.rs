@@ -1,5 +1,6 @@
-//! Tells clients up to which revision their idle watches have had no changes. A client can continue
-//! a watch from there on another node, even if the history before is compacted.
+//! Progress notifications, which tell a client up to which revision its idle watches have had no
+//! changes. The client can resume a watch from there on another node, even if the earlier history
+//! is compacted.
 //!
 //! All synced watchers have reached the same revision, so one message serves a whole connection. A
 //! connection has at most one regular progress message in flight.
@@ -12,12 +13,12 @@ use raft_kv_store::Store;
 
 use super::{MESSAGE_WORK, Notifications, WatchId, Watchers};
 
-/// When progress is due, and who has asked for it.
+/// The schedule of regular progress notifications, and the clients' explicit requests for one.
 #[derive(Debug)]
 pub(super) struct Progress<C> {
     /// When the next regular pass over all connections begins, in milliseconds.
     due_at_ms: u64,
-    /// Where the pass continues. None between two passes.
+    /// The watch at which the current pass over all connections continues. None between passes.
     pass: Option<Bound<WatchId<C>>>,
     /// The revision that the last pass has reported, or a lower revision.
     reported: Revision,
@@ -47,7 +48,7 @@ impl<C: Ord + Copy> Watchers<C> {
         }
     }
 
-    /// Creates the progress messages that are due. Returns whether some are left for the next round.
+    /// Creates the progress messages that are due. Returns whether any are left for the next round.
     pub(super) fn notify_progress(
         &mut self,
         store: &Store,
@@ -64,8 +65,9 @@ impl<C: Ord + Copy> Watchers<C> {
         self.answer_requests(notifications) || self.progress.pass.is_some()
     }
 
-    /// Passes begin at regular intervals, and earlier if there are many writes. So an idle watcher
-    /// can resume on another node: at most half of the history is discarded between two messages.
+    /// Whether to start the next pass of progress notifications. Passes start at regular intervals,
+    /// and earlier if there are many writes. So an idle watcher can resume on another node: at most
+    /// half of the history is discarded between two messages.
     fn is_pass_due(&self, store: &Store, now_ms: u64) -> bool {
         let Progress {
             due_at_ms,
@@ -81,7 +83,7 @@ impl<C: Ord + Copy> Watchers<C> {
         now_ms >= due_at_ms || may_be_early && moved > kept / 4
     }
 
-    /// Reports progress to the next connections, until the work of a round is done.
+    /// Reports progress to the next connections, until the round's work budget is used up.
     fn continue_pass(&mut self, notifications: &mut Notifications<C>) {
         let mut left = self.bounds.work_max;
         while left > 0
@@ -140,7 +142,7 @@ impl<C: Ord + Copy> Watchers<C> {
         is_due(&self.progress, self.seen)
     }
 
-    /// Adds one message for these watches of a connection.
+    /// Appends one progress message that covers these watches of a connection.
     fn push_progress(
         &mut self,
         connection: C,

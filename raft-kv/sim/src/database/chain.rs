@@ -1,5 +1,5 @@
 //! The database of `cargo xtask sim --database`. Its content is one number, a hash of all commands
-//! in their order. So a command that is lost, repeated or moved changes every later answer.
+//! in their order. So a command that is lost, repeated or moved changes every later reply.
 
 use std::collections::BTreeMap;
 use std::io;

@@ -1,4 +1,4 @@
-//! The clients of a database. Each has a session, and repeats its request until it has the answer.
+//! The clients of a database. Each has a session, and retries its request until it has the reply.
 //! So a command that is applied twice, or not at all, makes the history impossible to explain.
 
 use std::time::Duration;
@@ -32,11 +32,11 @@ use crate::workload::{BUDGET, nanos};
 
 /// The mean time between the requests of a client.
 const PAUSE: Duration = Duration::from_millis(100);
-/// The time after which a client repeats a request without an answer.
+/// The time after which a client repeats a request without a reply.
 const TIMEOUT: Duration = Duration::from_millis(500);
-/// The time after which it repeats one that has failed.
+/// The time after which a client retries a failed request.
 const BACKOFF: Duration = Duration::from_millis(30);
-/// The age at which a resting client gives up its request. Damage may stop a cluster for good.
+/// The age at which a paused client gives up its request. Corruption may stop a cluster for good.
 const GIVE_UP_TIMEOUT: Duration = Duration::from_secs(15);
 
 enum Request<W: DatabaseWorkload> {
@@ -55,28 +55,29 @@ struct Client<W: DatabaseWorkload> {
     /// The number of requests that have ended.
     finished: u64,
     request: Option<Request<W>>,
-    /// The time at which that request began.
+    /// The time at which the current request began.
     began: Time,
-    /// The time of its last attempt.
+    /// The time of the current request's last attempt.
     sent: Time,
     /// The time of the next request or retry.
     due: Time,
-    /// The node that has answered the last command.
+    /// The node that has replied to the last command.
     leader: usize,
     /// The node for the next attempt, if there is a reason to prefer one.
     hint: Option<usize>,
-    /// Otherwise, the client tries all nodes in turn.
+    /// The round-robin counter that selects a node if there is no hint.
     turn: usize,
 }
 
-/// An attempt of a client.
+/// Identifies one attempt of a client's request.
 #[derive(Clone, Copy)]
 pub(super) struct Waiter {
     client: usize,
-    /// The number of its request.
+    /// The number of the request at its client.
     request: u64,
     host: usize,
-    /// Such an attempt takes no further hint, because removed nodes may refer to each other.
+    /// Whether the attempt followed a hint. Then it takes no further hint, because removed nodes
+    /// may refer to each other.
     follows_hint: bool,
 }
 
@@ -134,7 +135,7 @@ impl<W: DatabaseWorkload> Clients<W> {
                     client.sequence += 1;
                     Request::Write(id, ask, command)
                 } else {
-                    // Every node answers reads from its own database.
+                    // Every node serves reads from its own database.
                     client.hint = Some(sim.rng.usize(0..self.hosts));
                     Request::Read(id, ask)
                 }
@@ -279,7 +280,7 @@ impl<W: DatabaseWorkload> App for Clients<W> {
         DatabaseBackend::new(host)
     }
 
-    /// Returns 0 while the database cannot be read.
+    /// Returns the hash of the content, or 0 while the database cannot be read.
     fn state_hash(backend: &DatabaseBackend) -> u64 {
         let read = |access: raft_node_database::ReadAccess| {
             access.read::<W::Database, _>(W::content_hash)?.ok()
@@ -321,7 +322,8 @@ impl<W: DatabaseWorkload> App for Clients<W> {
     fn call_failed(&mut self, call: LocalRequest<Self>) {
         let (LocalRequest::Write(_, waiter) | LocalRequest::Read(ReadRequest { waiter, .. })) =
             call;
-        // Not at once, or each earlier timer would start an attempt, and that two further timers.
+        // Do not retry at once, or each earlier timer would start an attempt, and that two further
+        // timers.
         let client = &mut self.all[waiter.client];
         client.due = client.sent + BACKOFF;
     }
@@ -359,7 +361,7 @@ impl<W: DatabaseWorkload> App for Clients<W> {
 
         let access = replica.backend().read_access().filter(|_| result.is_ok());
         let read = |reader: &_| self.workload.read(reader, ask);
-        let Some(Ok(answer)) = access.and_then(|it| it.read::<W::Database, _>(read)) else {
+        let Some(Ok(answer)) = access.and_then(|access| access.read::<W::Database, _>(read)) else {
             return self.retry(waiter, result.as_ref().err(), sim);
         };
 
@@ -403,7 +405,10 @@ impl<W: DatabaseWorkload> App for Clients<W> {
     }
 
     fn open(&self) -> usize {
-        self.all.iter().filter(|it| it.request.is_some()).count()
+        self.all
+            .iter()
+            .filter(|client| client.request.is_some())
+            .count()
     }
 
     fn check_history(&mut self, _: &[(Store, Archive)], marks: &mut Marks) -> HistoryResult {

@@ -7,7 +7,7 @@
 //!
 //! Each checksum continues the one before it, and the first one continues the salt. The journal
 //! ends before the first wrong checksum. So, as in many real engines, a power cut loses a suffix of
-//! the transactions, and damage can look the same: the database silently goes back in time.
+//! the transactions, and corruption can look the same: the database silently goes back in time.
 
 use std::io::{self, ErrorKind};
 use std::path::Path;
@@ -23,7 +23,7 @@ const JOURNAL: &str = "journal";
 /// The error of a read from a bad sector.
 const EIO: i32 = if cfg!(windows) { 23 } else { 5 };
 
-/// The open files. A clone has the transactions up to its own moment.
+/// The open files of the engine. A clone sees only the transactions from before it was made.
 #[derive(Clone, Debug)]
 pub(super) struct Journal {
     salt: Arc<SimFile>,
@@ -39,7 +39,8 @@ struct End {
 }
 
 impl Journal {
-    /// Returns the transactions too. Creates the files if the directory is empty.
+    /// Opens the journal, and returns it with its transactions. Creates the files if the directory
+    /// is empty.
     pub(super) fn open(
         disk: &SimDisk,
         dir: &Path,
@@ -52,7 +53,7 @@ impl Journal {
         let salt = Arc::new(disk.open(&dir.join(SALT))?);
         let file = Arc::new(disk.open(&dir.join(JOURNAL))?);
         let (transactions, end) = read_transactions(&salt, &file, file.len()?)?;
-        // The node syncs the first one before it uses a new database.
+        // The node syncs the first transaction before it uses a new database.
         if transactions.is_empty() {
             return Err(damaged("the journal has no transaction"));
         }
@@ -72,7 +73,7 @@ impl Journal {
         Ok(Self { salt, file, end })
     }
 
-    /// After an error, the next transaction overwrites what this one has left.
+    /// Appends a transaction. After an error, the next transaction overwrites the partial one.
     pub(super) fn append(&mut self, transaction: &[u8]) -> io::Result<()> {
         let checksum = crc32c::crc32c_append(self.end.checksum, transaction);
         let length = (transaction.len() as u32).to_le_bytes();
@@ -148,7 +149,7 @@ fn damaged(why: &str) -> io::Error {
     io::Error::new(ErrorKind::InvalidData, why)
 }
 
-/// Wrong checksums, missing files and bad sectors are damage.
+/// Classifies an error. Wrong checksums, missing files and bad sectors count as corruption.
 pub(super) fn fault_of(error: &io::Error) -> Fault {
     let is_bad_sector = error.raw_os_error() == Some(EIO);
     if is_bad_sector || matches!(error.kind(), ErrorKind::InvalidData | ErrorKind::NotFound) {

@@ -31,7 +31,7 @@ type Error<W> = <<W as DatabaseWorkload>::Database as Database>::Error;
 pub trait DatabaseWorkload {
     /// The database under test.
     type Database: Database;
-    /// The model that determines which answers are correct.
+    /// The model that determines which replies are correct.
     type Model: Model<Input: Clone>;
 
     /// Opens the database in a directory, or creates it if that is empty. `random` comes from the
@@ -53,13 +53,13 @@ pub trait DatabaseWorkload {
     /// Generates a request.
     fn ask(&self, rng: &mut Rng) -> Input<Self>;
 
-    /// Returns the command for a request, or `None` if [`read`](Self::read) answers it.
+    /// Returns the command for a request, or `None` if [`read`](Self::read) serves it.
     fn command(&self, ask: &Input<Self>) -> Option<Bytes>;
 
-    /// Converts the output of a command to an answer.
+    /// Converts the output of a command to a reply.
     fn written(&self, ask: &Input<Self>, output: &[u8]) -> Output<Self>;
 
-    /// Answers a request from the content.
+    /// Serves a read from the database.
     ///
     /// # Errors
     /// Any error of the database. The client then asks another node.

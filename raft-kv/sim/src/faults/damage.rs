@@ -1,4 +1,4 @@
-//! Damages the files of a node, and follows its repair.
+//! Corrupts the files of a node, and tracks their repair.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -21,24 +21,24 @@ use crate::node::database::is_of_database;
 use crate::node::host::dir;
 use crate::world::{Checked, Event, Heal, World};
 
-/// How far a machine has recovered from damage.
+/// How far a machine has recovered from corruption.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Data {
-    /// It has everything that it has acknowledged.
+    /// The node has everything that it has acknowledged.
     Whole,
-    /// Its files are damaged. It may refuse to start, if one is missing, or it cannot know its
-    /// votes.
+    /// The node's files are corrupt. Its start may be rejected if a file is missing, or if it
+    /// cannot know its votes.
     Damaged { may_refuse: bool },
-    /// It has started, and waits for the entries that it has lost.
+    /// The node has started with a claim, and waits for the entries that it has lost.
     Claimed,
-    /// It has refused to start, and is never started again.
+    /// The node's start was rejected, and it is never started again.
     Refused,
 }
 
 impl<A: App> World<A> {
-    /// Damages one file of a node or all of them. Usually its process ends first.
+    /// Corrupts one file of a node or all of them. Usually its process ends first.
     pub(super) fn rot(&mut self, host: usize, time: Duration, rng: &mut Rng) {
-        // A second damage could destroy the watermark that reveals the first.
+        // A second corruption could destroy the watermark that reveals the first.
         if !self.may_lose_data(host) || matches!(self.hosts[host].data, Data::Damaged { .. }) {
             return;
         }
@@ -84,8 +84,8 @@ impl<A: App> World<A> {
         self.hosts[host].data = Data::Damaged { may_refuse };
     }
 
-    /// A start skips most large values, and repairs no database. So a node that was damaged `before`
-    /// may still be. Lets it check its files soon.
+    /// Schedules a scrub if a node that was corrupt `before` its start may still be. A start skips
+    /// most large values, and repairs no database.
     pub(crate) fn follow_damaged_values(
         &mut self,
         host: usize,
@@ -104,7 +104,7 @@ impl<A: App> World<A> {
         }
     }
 
-    /// Damages a file of a running node, which checks them after `time`.
+    /// Corrupts a file of a running node, which scrubs its files after `time`.
     fn rot_while_running(&mut self, host: usize, time: Duration, rng: &mut Rng) {
         let disk = self.hosts[host].disk.clone();
         let epoch = self.hosts[host].epoch;
@@ -116,7 +116,7 @@ impl<A: App> World<A> {
                 || file.to_string_lossy().contains("/data-")
                 || file
                     .extension()
-                    .is_some_and(|it| it == "seg" || it == "snap")
+                    .is_some_and(|extension| extension == "seg" || extension == "snap")
         };
         let files: Vec<_> = disk.files().into_iter().filter(is_checked).collect();
         let Some(file) = rng.choice(files) else {
@@ -126,14 +126,15 @@ impl<A: App> World<A> {
         let before = disk.content(&file).unwrap_or_default();
         damage(&disk, &file, rng.u8(0..4), rng);
 
-        // The node needs its history neither to start nor to vote, so its data stays whole.
+        // The node needs its history neither to start nor to vote, so its data counts as intact.
         if is_history(&file) {
             self.record_fault(format!("node {}: {} is damaged", host + 1, file.display()));
             self.hosts[host].damaged = true;
             return;
         }
 
-        // Damage in other places would matter only much later, when it cannot be foreseen.
+        // Corruption that a scrub does not find would matter only much later, when it cannot be
+        // foreseen.
         let hits_database = is_of_database(&file);
         if !hits_database && self.find_damage(host).is_empty() && !self.has_damaged_data_file(host)
         {
@@ -152,7 +153,7 @@ impl<A: App> World<A> {
             .schedule_in(time, Event::Heal(Heal::Files { host, epoch }));
     }
 
-    /// Checks that a voter replaces a damaged database while it runs (L11). During the faults, a
+    /// Checks that a voter replaces a corrupt database while it runs (L11). During the faults, a
     /// restart or a snapshot would do that for a node that does not.
     pub(crate) fn damage_one_database(&mut self, hosts: &[usize]) -> Checked {
         if !self.setup.has_database || !self.setup.faults.has(Fault::Rot) {
@@ -190,7 +191,7 @@ impl<A: App> World<A> {
         process.is_some_and(|process| damage_in::<A::Backend>(&process.snapshots.data).is_some())
     }
 
-    /// Lets a running node check its files, again and again until it has replaced them.
+    /// Lets a running node scrub its files, repeatedly until it has replaced the corrupt ones.
     pub(super) fn check_files(&mut self, host: usize, epoch: u64) {
         let found = self.find_damage(host);
         let in_backend = self.has_damaged_data_file(host) || self.lacks_database(host);
@@ -235,7 +236,7 @@ impl<A: App> World<A> {
         Ok(())
     }
 
-    /// Lets a node repair its directory, if that may be damaged. Returns whether it can start.
+    /// Lets a node repair its directory, if that may be corrupt. Returns whether it can start.
     pub(crate) fn repair(&mut self, host: usize) -> Checked<bool> {
         let Data::Damaged { may_refuse } = self.hosts[host].data else {
             return Ok(true);
@@ -287,7 +288,7 @@ impl<A: App> World<A> {
         Ok(true)
     }
 
-    /// Follows the claim on the disk of a node that has started.
+    /// Updates the data state of a started node, according to whether its disk has a claim.
     pub(crate) fn note_claim(&mut self, host: usize) {
         let data = if self.checks.has_claim(host) {
             Data::Claimed
@@ -307,14 +308,14 @@ pub(super) fn is_history(file: &Path) -> bool {
     file.to_string_lossy().contains("/history-")
 }
 
-/// Lets a node check its data files.
+/// Scrubs a node's data files, and returns the corruption that was found.
 fn damage_in<S: SimBackend>(files: &OpenFiles<S>) -> Option<String> {
     let data = S::data_files(files)?;
     data.verify(|_| true);
     data.catalog.damage()
 }
 
-/// Damages a file in one of several ways, and says in which.
+/// Corrupts a file in one of several ways, and returns a description for the trace.
 fn damage(disk: &SimDisk, file: &Path, how: u8, rng: &mut Rng) -> &'static str {
     if how == 5 {
         disk.lose(file);
@@ -323,18 +324,18 @@ fn damage(disk: &SimDisk, file: &Path, how: u8, rng: &mut Rng) -> &'static str {
 
     let place = rng.u64(..);
     let length = [1_usize, 8, 512, 4096][rng.usize(0..4)];
-    // In a spare segment, it would matter only much later, when it cannot be foreseen.
-    if how == 6 && file.extension().is_none_or(|it| it != "seg") {
+    // In a spare segment, a bad sector would matter only much later, when it cannot be foreseen.
+    if how == 6 && file.extension().is_none_or(|extension| extension != "seg") {
         let bytes = disk.content(file).unwrap_or_default().len();
         disk.break_sector(file, place % bytes.max(1) as u64);
         return "has a bad sector";
     }
 
     disk.rot(file, |bytes| {
-        // Files end with preallocated zeros, so damage the part before them.
+        // Files end with preallocated zeros, so corrupt the part before them.
         let last = bytes.iter().rposition(|byte| *byte != 0);
         let mut at = (place % last.map_or(1, |last| last as u64 + 1)) as usize;
-        if file.extension().is_some_and(|it| it == "seg")
+        if file.extension().is_some_and(|extension| extension == "seg")
             && rng.bool()
             && let Some(record) = rng.choice(critical_records(bytes))
         {

@@ -1,5 +1,5 @@
-//! Aims damage at the places where a log is hardest to read: truncations, changes of term, and
-//! borders of segments. Random damage seldom hits them on several nodes at once.
+//! Aims corruption at the positions where a log is hardest to read: truncations, changes of term,
+//! and borders of segments. Random corruption seldom hits them on several nodes at once.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -22,11 +22,13 @@ pub(super) fn critical_records(segment: &[u8]) -> Vec<FoundRecord> {
         let neighbours = [at.wrapping_sub(1), at + 1].map(|at| records.get(at).and_then(term));
         let is_new_term = neighbours
             .iter()
-            .any(|it| it.is_some() && *it != term(record));
+            .any(|neighbour| neighbour.is_some() && *neighbour != term(record));
         record.entry.is_none() || is_new_term || at == 1 || at + 1 == records.len()
     };
 
-    let critical = (0..).zip(&records).filter(|(at, it)| is_critical(*at, it));
+    let critical = (0..)
+        .zip(&records)
+        .filter(|(at, record)| is_critical(*at, record));
     critical.map(|(_, record)| record.clone()).collect()
 }
 
@@ -40,7 +42,7 @@ struct Stored {
 /// node would not know where its log has ended.
 fn stored_records(disk: &SimDisk) -> Vec<Stored> {
     let mut files = disk.files();
-    files.retain(|file| file.extension().is_some_and(|it| it == "seg"));
+    files.retain(|file| file.extension().is_some_and(|extension| extension == "seg"));
     files.sort();
 
     let mut stored = Vec::new();
@@ -51,12 +53,14 @@ fn stored_records(disk: &SimDisk) -> Vec<Stored> {
         }
     }
 
-    let last_entry = stored.iter().rposition(|it| it.record.entry.is_some());
+    let last_entry = stored
+        .iter()
+        .rposition(|candidate| candidate.record.entry.is_some());
     stored.truncate(last_entry.unwrap_or(0));
     stored
 }
 
-/// The bytes to damage, so that some entries keep only one copy.
+/// The bytes to corrupt, so that some entries keep only one copy.
 pub(super) struct OneCopy {
     /// The offsets in each file, by the position of its node in the list of disks.
     offsets: BTreeMap<(usize, PathBuf), Vec<usize>>,
@@ -84,7 +88,7 @@ impl OneCopy {
         Self { offsets }
     }
 
-    /// Damages a segment. Sometimes it also loses its header, or gets a wrong length.
+    /// Corrupts a segment. Sometimes it also loses its header, or gets a wrong length.
     pub(super) fn damage(&self, node: usize, disk: &SimDisk, file: &Path, rng: &mut Rng) {
         let offsets = self.offsets.get(&(node, file.to_path_buf()));
         disk.rot(file, |bytes| {
@@ -105,7 +109,7 @@ fn entry_id(record: &FoundRecord) -> Option<LogId> {
     record.entry.map(|id| LogId::new(id.index, id.term))
 }
 
-/// Chooses the entries at the critical places, and for each the node that keeps its copy.
+/// Chooses the entries at the critical positions, and for each the node that keeps its copy.
 fn draw_keepers(logs: &[Vec<Stored>], rng: &mut Rng) -> BTreeMap<LogId, usize> {
     let mut holders = BTreeMap::<LogId, Vec<usize>>::new();
     let mut critical = BTreeSet::new();
@@ -130,7 +134,7 @@ fn draw_keepers(logs: &[Vec<Stored>], rng: &mut Rng) -> BTreeMap<LogId, usize> {
         }
     }
 
-    // Nodes that lose an earlier entry have to find their way across these places.
+    // Nodes that lose an earlier entry have to find their way across these positions.
     let ids: Vec<LogId> = holders.keys().copied().collect();
     let leading = ids.windows(3).filter(|ids| critical.contains(&ids[2]));
     let leading: Vec<LogId> = leading.flatten().copied().collect();
@@ -165,7 +169,7 @@ impl<A: App> World<A> {
 
         for _ in 0..2 {
             self.run_until(self.now() + timeout / 4)?;
-            // The replica does not learn of it, so the earlier segments stay.
+            // The replica does not learn of the retirement, so the earlier segments stay.
             if let Some(process) = &mut self.hosts[leader].process
                 && rng.u8(0..4) > 0
                 && let Err(error) = process.log.retire_segments()

@@ -1,4 +1,4 @@
-//! Damages the files of all nodes at once, at the end of a run.
+//! Corrupts the files of all nodes at once, at the end of a run.
 
 use std::path::Path;
 use std::time::Duration;
@@ -20,24 +20,24 @@ use crate::world::{Checked, World};
 
 const HEALS: &str = "L9 damaged nodes repair each other";
 
-/// Which parts of the files are damaged.
+/// Which parts of the files to corrupt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Pattern {
-    /// Any tenth of each file. No copy of something may be left.
+    /// Any tenth of each file. This may destroy every copy of some data.
     Anywhere,
     /// Any tenth of each file, except for the log of one node, and the snapshot and the data files
     /// of another. The log continues that snapshot.
     Sparing { log: usize, snapshot: usize },
-    /// The nodes take turns in losing entries and blocks of their common snapshot.
+    /// Entries and blocks of the common snapshot are corrupted round-robin, each on one node.
     InTurns,
     /// Entries next to truncations, changes of term and borders of segments keep only one copy.
-    /// Other records and history files are damaged too.
+    /// Other records and history files are corrupted too.
     OneCopy,
 }
 
 impl<A: App> World<A> {
     /// Checks L9. If a copy of everything is left, the cluster must recover. Otherwise, it may also
-    /// stay stopped, but each damaged node must say what it lacks.
+    /// stay stopped, but each corrupt node must say what it lacks.
     pub(crate) fn damage_everywhere(&mut self, good: &[usize]) -> Checked {
         let mut rng = Rng::with_seed(self.rngs.disk.u64(..));
         if !self.setup.faults.has(Fault::Rot) {
@@ -86,7 +86,7 @@ impl<A: App> World<A> {
             self.start(host)?;
         }
 
-        // A member that still repairs earlier damage was spared, and may be the leader.
+        // A member that still repairs earlier corruption was spared, and may be the leader.
         let has_healed = self.wait_for(timeout * 100, HEALS, |world| {
             let leader = world.leader(good);
             world.have_caught_up(&[hosts, leader.as_slice()].concat())
@@ -121,7 +121,7 @@ impl<A: App> World<A> {
 
     fn have_equal_snapshots(&self, hosts: &[usize]) -> bool {
         let snapshots = self.snapshots_of(hosts);
-        snapshots.iter().all(|it| *it == snapshots[0])
+        snapshots.iter().all(|snapshot| *snapshot == snapshots[0])
     }
 
     fn sparing(&self, hosts: &[usize], rng: &mut Rng) -> Option<Pattern> {
@@ -143,7 +143,7 @@ impl<A: App> World<A> {
         Some(Pattern::Sparing { log, snapshot })
     }
 
-    /// Stops the nodes, damages their files, and starts them again.
+    /// Stops the nodes, corrupts their files, and starts them again.
     fn damage_all(&mut self, hosts: &[usize], pattern: Pattern, rng: &mut Rng) -> Checked {
         self.record_fault(format!("all nodes are damaged: {pattern:?}"));
         for &host in hosts {
@@ -152,20 +152,24 @@ impl<A: App> World<A> {
 
         let disks: Vec<_> = hosts
             .iter()
-            .map(|&it| self.hosts[it].disk.clone())
+            .map(|&host| self.hosts[host].disk.clone())
             .collect();
         let one_copy = (pattern == Pattern::OneCopy).then(|| OneCopy::draw(&disks, rng));
 
         for (turn, (&host, disk)) in hosts.iter().zip(disks).enumerate() {
             let last_write = LastWrite::find(&disk);
             // Databases differ between nodes, so they cannot repair each other block by block.
-            for file in disk.files().iter().filter(|it| it.parent() == Some(dir())) {
+            for file in disk
+                .files()
+                .iter()
+                .filter(|file| file.parent() == Some(dir()))
+            {
                 let is_of_log = has_extension(file, "seg") || file.ends_with(SUPERBLOCK);
                 let before = disk.content(file).unwrap_or_default();
                 match pattern {
                     Pattern::Sparing { log, .. } if is_of_log && log == host => {}
                     Pattern::Sparing { snapshot, .. } if !is_of_log && snapshot == host => {}
-                    Pattern::InTurns => damage_in_turn(&disk, file, (turn, hosts.len())),
+                    Pattern::InTurns => damage_in_turn(&disk, file, turn, hosts.len()),
                     Pattern::OneCopy if !is_history(file) => {
                         if let Some(one_copy) = &one_copy
                             && has_extension(file, "seg")
@@ -203,14 +207,20 @@ impl<A: App> World<A> {
         self.hit(Mark::StoppedByDamage);
 
         for &host in hosts {
-            let Some(replica) = self.hosts[host].process.as_ref().map(|it| &it.replica) else {
+            let Some(replica) = self.hosts[host]
+                .process
+                .as_ref()
+                .map(|process| &process.replica)
+            else {
                 continue;
             };
             let Some(raft) = replica.raft().filter(|raft| raft.leader().is_none()) else {
                 continue;
             };
 
-            let is_explained = replica.not_found().is_some_and(|it| it.silent.is_empty());
+            let is_explained = replica
+                .not_found()
+                .is_some_and(|missing| missing.silent.is_empty());
             hold(raft.claim().is_none() || is_explained, HEALS, || {
                 let node = host + 1;
                 let next = raft.last().index.next();
@@ -234,8 +244,8 @@ fn damage_tenth(disk: &SimDisk, file: &Path, rng: &mut Rng) {
     });
 }
 
-/// Damages every `turns`th block or entry, from the one with the number `turn` on.
-fn damage_in_turn(disk: &SimDisk, file: &Path, (turn, turns): (usize, usize)) {
+/// Corrupts every `node_count`th block or entry, starting with number `position`.
+fn damage_in_turn(disk: &SimDisk, file: &Path, turn: usize, turns: usize) {
     disk.rot(file, |bytes| {
         if has_extension(file, "snap") {
             // The header, each block, and the footer.

@@ -1,6 +1,6 @@
-//! Checks that members report a difference between them, and nothing else (I30, L12).
+//! Checks that members report replica divergence, and raise no false alarm (I30, L12).
 //!
-//! A node that really differed would break most other invariants. So the simulator falsifies the
+//! A node that really diverged would break most other invariants. So the simulator falsifies the
 //! hashes that one node sends and receives, which looks the same to all members.
 
 use std::collections::BTreeSet;
@@ -18,7 +18,7 @@ use crate::world::{Checked, World};
 /// The shortest time between two scans of a database, in election timeouts.
 pub(crate) const COMPARE_TIMEOUTS: u32 = 10;
 
-/// What the simulator knows about the comparisons of the members.
+/// What the simulator knows about the divergence checks.
 #[derive(Debug, Default)]
 pub(crate) struct Comparisons {
     falsified: Option<Falsified>,
@@ -29,7 +29,7 @@ pub(crate) struct Comparisons {
     reports: BTreeSet<(MemberId, MemberId)>,
 }
 
-/// A member that seems to differ.
+/// A member whose hashes are falsified, so that it seems to diverge.
 #[derive(Clone, Copy, Debug)]
 struct Falsified {
     member: MemberId,
@@ -39,7 +39,8 @@ struct Falsified {
 }
 
 impl Comparisons {
-    /// A report is about to arrive.
+    /// Records a hash report before its delivery, and falsifies it if it is from or to the chosen
+    /// member.
     pub(crate) fn on_report(&mut self, from: MemberId, to: MemberId, report: &mut HashReport) {
         self.reports.insert((from, to));
         let (falsified, offset) = match self.falsified {
@@ -87,7 +88,7 @@ impl<A: App> World<A> {
         if !is_wanted || self.setup.faults == Faults::NONE {
             return Ok(());
         }
-        // A copy of a database is a witness only after a comparison.
+        // A copy of a database is a witness only after a divergence check.
         if self.setup.has_database {
             self.run_timeouts(3 * COMPARE_TIMEOUTS)?;
         }
@@ -105,7 +106,7 @@ impl<A: App> World<A> {
         self.comparisons.falsified = Some(falsified);
         self.comparisons.may_differ = true;
 
-        // The next leader appends that entry.
+        // The next leader appends the falsified entry, as its no-op.
         let installed = self.marks.count(Mark::SnapshotInstalled);
         if let Some(process) = &mut self.hosts[leader].process {
             let _ = process.replica.transfer_leadership(None);
@@ -125,11 +126,11 @@ impl<A: App> World<A> {
     fn check_reported(&mut self, falsified: Falsified, odd: usize, voters: &[usize]) -> Checked {
         for &host in voters {
             let divergence = self.divergence(host);
-            let is_right = divergence.is_some_and(|it| {
-                it.entries.contains(&falsified.entry)
-                    && it.has_different_outputs == falsified.is_output
-                    && it.is_outvoted == (host == odd)
-                    && (host == odd || it.members == [falsified.member.node])
+            let is_right = divergence.is_some_and(|divergence| {
+                divergence.entries.contains(&falsified.entry)
+                    && divergence.has_different_outputs == falsified.is_output
+                    && divergence.is_outvoted == (host == odd)
+                    && (host == odd || divergence.members == [falsified.member.node])
             });
             hold(is_right, "L12 all voters report a difference", || {
                 format!("node {} reports {divergence:?} for {falsified:?}", host + 1)
@@ -144,7 +145,7 @@ impl<A: App> World<A> {
         Ok(())
     }
 
-    /// Restarts a node without its difference.
+    /// Restarts the diverged node with true hashes, and waits until no node reports a divergence.
     fn end_divergence(&mut self, odd: usize) -> Checked {
         self.kill_process(odd, "killed");
         // Its last reports are still on their way.
@@ -165,7 +166,7 @@ impl<A: App> World<A> {
     fn check_rest(&mut self, hosts: &[usize]) -> Checked {
         let members: Vec<_> = hosts
             .iter()
-            .filter_map(|&it| self.hosts[it].member)
+            .filter_map(|&host| self.hosts[host].member)
             .collect();
         for _ in 0..10 {
             self.comparisons.reports.clear();

@@ -1,4 +1,4 @@
-//! Messages of a stranger that has the key of a removed member.
+//! Forged messages from a non-member that has the key of a removed member.
 
 use raft_core::{
     Boot, Entry, Envelope, Incarnation, LogId, MemberId, Message, NodeId, Payload, Raft, RequestId,
@@ -13,8 +13,9 @@ use crate::world::{Checked, World};
 const UNKNOWN: NodeId = NodeId(99);
 
 impl<A: App> World<A> {
-    /// Lets a stranger play the leader of a later term, a candidate that the leader has chosen, or
-    /// a member that answers. A node that knows better must ignore it.
+    /// Sends a forged message from a non-member. It poses as the leader of a later term, as the
+    /// target of a leadership transfer, or as a member that responds. A node that knows better must
+    /// ignore it.
     pub(crate) fn forge(&mut self, host: usize, amount: u64) -> Checked {
         let Some(process) = &mut self.hosts[host].process else {
             return Ok(());
@@ -30,7 +31,8 @@ impl<A: App> World<A> {
             return Ok(());
         }
 
-        // It may have been added again. Then another member has told this node about it.
+        // The removed node may have been added again. Then another member has told this node about
+        // it.
         let is_member = |node: NodeId| {
             let mut memberships = self.checks.possible_memberships();
             raft.may_know_as_member(node)
@@ -48,7 +50,8 @@ impl<A: App> World<A> {
 
         let term = raft.term().next();
         let message = message(raft.last(), term, to.boot, amount);
-        // A sole voter takes an unknown leader as proof of a fork. `SECURITY.md` names this exception.
+        // A sole voter takes an unknown leader as proof of a fork. `SECURITY.md` names this
+        // exception.
         let is_unknown_leader = from == UNKNOWN && matches!(message, Message::AppendRequest { .. });
         if is_unknown_leader && raft.membership().is_only_voter(to.member) {
             return Ok(());

@@ -1,5 +1,5 @@
-//! The last write of a busy log. Nothing proves that it was complete, so damage to it looks like a
-//! torn write.
+//! The last write of a busy log. Nothing proves that it was complete, so corruption of it looks
+//! like a torn write.
 
 use std::ops::Range;
 use std::path::PathBuf;
@@ -11,7 +11,7 @@ use raft_log_sim::SimDisk;
 
 use crate::node::host::dir;
 
-/// Returns the log that a start would find, unless it would notice damage.
+/// Returns the log that a start would find, unless it would notice corruption.
 pub(super) fn verified_log(disk: &SimDisk) -> Option<Verified<SimDisk>> {
     // The copy has no lock and no planned faults.
     let copy = disk.fork();
@@ -25,12 +25,12 @@ pub(super) struct LastWrite {
     range: Range<usize>,
     /// The intact content of the whole file.
     segment: Vec<u8>,
-    /// The whole disk before the damage.
+    /// The whole disk before the corruption.
     intact: SimDisk,
 }
 
 impl LastWrite {
-    /// Returns `None` if the log is idle or damaged.
+    /// Finds the last write on a disk. Returns `None` if the log is idle or corrupt.
     pub(super) fn find(disk: &SimDisk) -> Option<Self> {
         let Verified { durable, end, .. } = verified_log(disk)?;
         // The superblock proves the checkpoint that begins a segment.
@@ -60,15 +60,15 @@ impl LastWrite {
         });
     }
 
-    /// Returns whether the file exists, and has other bytes in the place of the write.
+    /// Returns whether the file exists, and has other bytes at the position of the write.
     pub(super) fn is_corrupted(&self, disk: &SimDisk) -> bool {
         let intact = self.segment.get(self.range.clone());
         let segment = disk.content(&self.file);
         segment.is_some_and(|segment| segment.get(self.range.clone()) != intact)
     }
 
-    /// Returns the last entry before the damage to this write, or zero if the log does not open
-    /// without the damaged writes. One damaged range can cover earlier writes too.
+    /// Returns the last entry before the corruption of this write, or zero if the log does not open
+    /// without the corrupt writes. One corrupt range can cover earlier writes too.
     pub(super) fn entry_before_damage(&self, disk: &SimDisk) -> LogId {
         let damaged = disk.content(&self.file).unwrap_or_default();
         let same = self
@@ -91,14 +91,14 @@ impl LastWrite {
         last.unwrap_or_default()
     }
 
-    /// Returns whether damage has changed the unused bytes after this write.
+    /// Returns whether corruption has changed the unused bytes after this write.
     pub(super) fn is_followed_by_garbage(&self, disk: &SimDisk) -> bool {
         let segment = disk.content(&self.file).unwrap_or_default();
         let mut after = segment.iter().zip(&self.segment).skip(self.range.end);
         after.any(|(now, before)| now != before)
     }
 
-    /// Undoes the damage to this write. Other changed bytes stay as they are.
+    /// Undoes the corruption of this write. Other changed bytes stay as they are.
     pub(super) fn restore(&self, disk: &SimDisk) {
         if !self.is_corrupted(disk) {
             return;

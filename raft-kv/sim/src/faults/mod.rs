@@ -57,7 +57,7 @@ pub enum Fault {
     DiskError,
     /// Disks are full for a while.
     FullDisk,
-    /// Files are damaged, shortened or deleted, also while the node runs. It has to repair them.
+    /// Files are corrupted, shortened or deleted, also while the node runs. It has to repair them.
     /// Only a minority of the voters lacks data at a time.
     Rot,
     /// A machine loses its data directory, within the same limit as [`Fault::Rot`]. It must be kept
@@ -72,7 +72,7 @@ pub enum Fault {
     Upgrade,
     /// Nodes are told to stop, as with SIGTERM, and started again.
     Stop,
-    /// Processes get little processor time, so that each round begins late.
+    /// Processes get little CPU time, so that each round begins late.
     SlowProcess,
     /// The cluster has a standby. Nodes die, or lose their link to the leader, for about as long as
     /// the leader waits before it replaces a voter.

@@ -79,7 +79,8 @@ impl<A: App> World<A> {
             return Ok(());
         }
 
-        // First, because a fault that is left out below must not end its class.
+        // Schedule the next fault first, because a fault that is left out below must not end its
+        // class.
         self.schedule_next_fault(fault);
 
         let number = self.fault_counts[fault as usize];
@@ -321,7 +322,8 @@ impl<A: App> World<A> {
         self.record_fault("a connection loses all data");
     }
 
-    /// Stalls the entries of the leader, or else of `host`. It often lasts until the leader notices.
+    /// Stalls the entries of the leader, or else of `host`. The stall often lasts until the leader
+    /// notices.
     fn stall_entries(&mut self, host: usize, amount: u64, time: Duration) {
         let all: Vec<usize> = (0..self.hosts.len()).collect();
         let host = match self.leader(&all) {
@@ -363,7 +365,7 @@ impl<A: App> World<A> {
         identity.incarnation = amount + 1;
 
         // Without a committed membership, a node accepts every node of its cluster. So these
-        // strangers are only sent to nodes that have one.
+        // foreign processes are only sent to nodes that have one.
         let knows = |raft: &raft_core::Raft| {
             !raft.membership().voters().is_empty() && raft.commit() > raft_core::Index::ZERO
         };
@@ -428,7 +430,7 @@ impl<A: App> World<A> {
     }
 
     /// Returns whether a majority of the voters has its data, not counting `without`. In a joint
-    /// membership, both majorities need it.
+    /// configuration, both majorities need it.
     pub(crate) fn keeps_majority(&self, membership: &Membership, without: Option<usize>) -> bool {
         let intact = |node: &&NodeId| {
             let host = (node.0 - 1) as usize;

@@ -1,4 +1,4 @@
-//! The operator. It changes the membership and transfers leadership during the faults.
+//! The simulated operator, who changes the membership and transfers leadership during the faults.
 
 use fastrand::Rng;
 use raft_core::{

@@ -44,7 +44,9 @@ impl<A: App> World<A> {
             .iter()
             .filter(|(channel, peer)| peer.open && !channel.bulk);
         let remotes = open.filter_map(|(_, peer)| self.net.links.get(&peer.link?)?.dialer.remote);
-        let connected = remotes.map(|it| convert::member_from_net(&it)).collect();
+        let connected = remotes
+            .map(|remote| convert::member_from_net(&remote))
+            .collect();
         process.replica.set_connected(connected);
     }
 
@@ -69,7 +71,7 @@ impl<A: App> World<A> {
         };
         let members = raft.membership().members().map(|(member, _)| member);
         members
-            .filter(|it| raft.membership().is_voter(*it))
+            .filter(|member| raft.membership().is_voter(*member))
             .collect()
     }
 
@@ -103,14 +105,14 @@ impl<A: App> World<A> {
             return Ok(());
         };
         let voters = self.voters_at(good);
-        let Some(&preferred) = voters.iter().find(|it| host_of(**it) != leader) else {
+        let Some(&preferred) = voters.iter().find(|voter| host_of(**voter) != leader) else {
             return Ok(());
         };
 
         self.set_priority(leader, preferred, u8::MAX);
         self.run_until(self.now() + timeout * 4)?;
         // A leader remembers for a long time that a voter was slow, or that its disk has stalled.
-        let is_preferred = |it: NodeId| it == preferred.node;
+        let is_preferred = |node: NodeId| node == preferred.node;
         let raft = self.leading_raft(good);
         if !raft.is_some_and(|raft| raft.preferred_leaders().any(is_preferred)) {
             return Ok(());
@@ -144,7 +146,7 @@ impl<A: App> World<A> {
         self.wait_for(after * 15, NAME, |world| {
             let new = world.hosts[host].member;
             let now = world.leading_raft(good).map(raft_core::Raft::membership);
-            // A standby may have taken its place.
+            // A standby may have replaced the wiped voter.
             now.zip(new).is_some_and(|(now, new)| {
                 now.is_voter(new) || standbys(now).any(|standby| standby == new)
             })

@@ -1,14 +1,14 @@
-//! Lets a node forget without knowing it: an old copy replaces its disk, or its last write is
-//! corrupted.
+//! Disk rollbacks, in which a node loses data without knowing it: an old copy replaces its disk, or
+//! its last write is corrupted.
 //!
 //! No acknowledged write may be lost. The faults keep to the conditions of that promise in
 //! `docs/rollbacks.md`, and all other faults go on meanwhile:
 //!
 //! - One node forgets at a time, and the other voters have their data.
 //! - It keeps the current membership, and neither is nor becomes the sole voter.
-//! - The other voters answer in time, and the one with the best log is elected in time. If a
-//!   wait of the node times out under faults, it is restarted before it can act. A start after the
-//!   end of the faults gets no such help.
+//! - The other voters respond in time, and the one with the best log is elected in time. If a wait
+//!   of the node times out under faults, it is restarted before it can act. A start after the end
+//!   of the faults gets no such help.
 
 use std::time::Duration;
 
@@ -31,7 +31,7 @@ use crate::world::{Checked, Event, Heal, World};
 /// The default timeout of a survey, in election timeouts.
 const SURVEY_TIMEOUTS: u32 = 5;
 
-/// The old copies of a run, and the node that has forgotten something.
+/// The old disk copies of a run, and the node that is currently rolled back.
 #[derive(Default)]
 pub(crate) struct Rollbacks {
     copies: Vec<OldCopy>,
@@ -39,12 +39,13 @@ pub(crate) struct Rollbacks {
 }
 
 impl Rollbacks {
-    /// Returns the machine that depends on its survey to keep its promises.
+    /// Returns the rolled-back machine, which depends on its survey to keep its promises.
     pub(crate) fn forgetful_host(&self) -> Option<usize> {
         self.forgetful.map(|node| node.host)
     }
 
-    /// Returns what a node must still have or claim, if it may have forgotten later entries.
+    /// Returns the last entry that a node must still have or claim, if it may have forgotten later
+    /// entries.
     pub(crate) fn kept_by(&self, host: usize) -> Option<LogId> {
         let node = self.forgetful.filter(|node| node.host == host)?;
         Some(node.keeps)
@@ -71,14 +72,15 @@ struct OldCopy {
 struct Forgetful {
     host: usize,
     member: MemberId,
-    /// The node is like any other again when its log is this up to date.
+    /// The entry that the node's log must reach before the node counts as recovered.
     until: LogId,
-    /// What the node must still have or claim, because it is older than the corrupted write.
+    /// The last entry that the node must still have or claim, because it is older than the
+    /// corrupted write.
     keeps: LogId,
     has_started_under_faults: bool,
 }
 
-/// A node that will forget soon.
+/// A scheduled rollback of one node.
 #[derive(Clone, Debug)]
 pub(crate) struct PlannedRollback {
     host: usize,
@@ -88,7 +90,7 @@ pub(crate) struct PlannedRollback {
 }
 
 impl<A: App> World<A> {
-    /// Copies all disks, and lets a node forget within `time`.
+    /// Copies all disks, and schedules the rollback of a node within `time`.
     pub(super) fn plan_rollback(&mut self, host: usize, time: Duration, mut rng: Rng) {
         for (host, machine) in self.hosts.iter().enumerate() {
             if let Some(member) = machine.member
@@ -107,7 +109,9 @@ impl<A: App> World<A> {
         // A loss needs entries that only a bare majority has, and then an election.
         let is_aimed = rng.u8(0..3) == 0 && self.has_witnesses(host);
         if is_aimed {
-            let mut others: Vec<usize> = (0..self.setup.nodes).filter(|it| *it != host).collect();
+            let mut others: Vec<usize> = (0..self.setup.nodes)
+                .filter(|other| *other != host)
+                .collect();
             rng.shuffle(&mut others);
             for &lagging in &others[..others.len() / 2] {
                 self.cut_off(lagging);
@@ -167,8 +171,8 @@ impl<A: App> World<A> {
         self.follow_last_write(host, last_write);
     }
 
-    /// Notes that a node may forget its last write, if damage has hit it. Undoes that damage where
-    /// nothing is promised.
+    /// Notes that a node may forget its last write, if corruption has hit it. Undoes that
+    /// corruption where nothing is promised.
     pub(super) fn follow_last_write(&mut self, host: usize, last_write: &LastWrite) {
         let disk = &self.hosts[host].disk;
         if !last_write.is_corrupted(disk) {
@@ -222,16 +226,16 @@ impl<A: App> World<A> {
         };
 
         let is_witness = |node: MemberId| {
-            let is_intact = node == me || self.hosts.iter().any(|it| it.is_intact(node));
+            let is_intact = node == me || self.hosts.iter().any(|machine| machine.is_intact(node));
             is_intact && newest.is_voter(node)
         };
         let has_only_witnesses = |membership: &Membership| {
             let members = membership.members().map(|(member, _)| member);
             members
-                .filter(|it| membership.is_voter(*it))
+                .filter(|member| membership.is_voter(*member))
                 .all(is_witness)
         };
-        let processes = self.hosts.iter().flat_map(|it| &it.process);
+        let processes = self.hosts.iter().flat_map(|machine| &machine.process);
         let mut leaders = processes.filter(|process| process.leads());
 
         self.rollbacks.forgetful.is_none()
@@ -241,7 +245,8 @@ impl<A: App> World<A> {
             && leaders.all(|leader| is_witness(leader.replica.identity().member))
     }
 
-    /// Returns whether a start would notice no damage, and lack a membership that may be in force.
+    /// Returns whether a start would notice no corruption, and lack a membership that may be in
+    /// force.
     fn has_outdated_membership(&self, disk: &SimDisk) -> bool {
         let Some(log) = verified_log(disk) else {
             return false;
@@ -264,7 +269,8 @@ impl<A: App> World<A> {
         });
     }
 
-    /// Notes if a running node has made up for what it had forgotten, or is no member any more.
+    /// Ends the rollback of a running node once it has recovered its lost entries, or is no longer
+    /// a member.
     pub(crate) fn follow_forgetful_node(&mut self, host: usize) {
         let Some(node) = self.rollbacks.forgetful else {
             return;
@@ -274,14 +280,16 @@ impl<A: App> World<A> {
         }
 
         let memberships = self.checks.current_memberships();
-        let is_member = memberships.values().any(|it| it.contains(node.member));
+        let is_member = memberships
+            .values()
+            .any(|membership| membership.contains(node.member));
         if !is_member || self.checks.last_on_disk(host) >= node.until {
             self.rollbacks.forgetful = None;
         }
     }
 
-    /// Returns whether a node that has responded to `host` had no answer from `voter`, from a survey
-    /// timeout ago until `host` started.
+    /// Returns whether a node that has responded to `host` had no response from `voter`, from a
+    /// survey timeout ago until `host` started.
     fn was_missed_before_start(&self, host: usize, voter: MemberId) -> bool {
         // The nodes measure this with their own clocks.
         if self.setup.faults.has(Fault::Clock) {

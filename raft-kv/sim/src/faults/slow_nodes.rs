@@ -15,7 +15,8 @@ use crate::world::{Checked, Event, Heal, World};
 /// election timeout.
 const DELAY: Duration = Duration::from_millis(50);
 
-/// With this many syncs, a node measures its disk again, and the leader confirms the result.
+/// The number of syncs after which a node measures its disk again, and the leader confirms the
+/// result.
 const SYNCS: u64 = 50;
 
 /// Which nodes are slow in L7.
@@ -24,7 +25,7 @@ enum Slow {
     Follower,
     All,
     Leader,
-    /// Each node while it leads, as with a quota on processor time.
+    /// Each node while it leads, as with a quota on CPU time.
     EachLeader,
 }
 
@@ -46,7 +47,10 @@ impl<A: App> World<A> {
     /// Checks I22 at the end of a round.
     pub(crate) fn check_leader_applies(&mut self, host: usize) -> Checked {
         let process = self.hosts[host].process.as_ref();
-        let Some(replica) = process.filter(|it| it.leads()).map(|it| &it.replica) else {
+        let Some(replica) = process
+            .filter(|process| process.leads())
+            .map(|process| &process.replica)
+        else {
             return Ok(());
         };
 
@@ -59,7 +63,11 @@ impl<A: App> World<A> {
             && !replica.has_work_left()
             && !replica.backend().status().is_waiting;
         // Durable entries may have left the memory, and reading them takes time.
-        let reads = || replica.status().is_some_and(|it| applied < it.durable);
+        let reads = || {
+            replica
+                .status()
+                .is_some_and(|status| applied < status.durable)
+        };
         hold(
             !waits || reads(),
             "I22 a leader applies what is committed",
@@ -163,7 +171,8 @@ impl<A: App> World<A> {
         let membership = process(leader)?.replica.raft()?.membership();
 
         let runs = |host: &usize| {
-            process(*host).is_some_and(|it| membership.is_voter(it.replica.identity().member))
+            process(*host)
+                .is_some_and(|process| membership.is_voter(process.replica.identity().member))
         };
         let voters: Vec<usize> = (0..self.hosts.len()).filter(runs).collect();
         (voters.len() > membership.voters().len() / 2 + 1).then_some((leader, voters))
@@ -181,7 +190,10 @@ impl<A: App> World<A> {
             let process = world.hosts[host].process.as_ref();
             process.map_or(0, |process| process.commits)
         };
-        let goals: Vec<u64> = voters.iter().map(|it| syncs(self, *it) + SYNCS).collect();
+        let goals: Vec<u64> = voters
+            .iter()
+            .map(|host| syncs(self, *host) + SYNCS)
+            .collect();
 
         let began = self.now();
         while self.now() < began + Duration::from_secs(120) {

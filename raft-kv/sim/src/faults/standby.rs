@@ -14,13 +14,13 @@ use crate::network::Endpoint;
 use crate::node::host::address;
 use crate::world::{Checked, Event, Heal, World};
 
-/// A standby replaces a voter that has been silent for this number of election timeouts.
+/// How long a voter must be silent before a standby replaces it, in election timeouts.
 pub(crate) const REPLACE_AFTER_TIMEOUTS: u32 = 6;
 
-/// What the check of replacements has to remember.
+/// The pings, replacements and leadership returns that the checks I26, I33 and L1 look back on.
 #[derive(Debug, Default)]
 pub(crate) struct Replacements {
-    /// Each answer to a ping: when it arrived, on which machine, and its sender.
+    /// Each response to a ping: when it arrived, on which machine, and its sender.
     pub(crate) answers: Vec<(Time, usize, MemberId)>,
     /// When each replacement began, and its entry. The entry may have been truncated since.
     begun: Vec<(Time, LogId)>,
@@ -41,7 +41,10 @@ impl<A: App> World<A> {
     /// for about as long as the leader waits for it.
     pub(super) fn provoke_replacement(&mut self, host: usize, amount: u64) {
         let all: Vec<usize> = (0..self.hosts.len()).collect();
-        let Some(leader) = self.leader(&all).filter(|it| !self.hosts[*it].paused) else {
+        let Some(leader) = self
+            .leader(&all)
+            .filter(|leader| !self.hosts[*leader].paused)
+        else {
             return;
         };
         if !self.ensure_standby(leader) {
@@ -83,13 +86,14 @@ impl<A: App> World<A> {
         }
 
         let mut running =
-            (0..self.hosts.len()).filter_map(|it| Some(replica(it)?.identity().member));
-        let Some(member) = running.find(|it| !now.is_voter(*it)) else {
+            (0..self.hosts.len()).filter_map(|host| Some(replica(host)?.identity().member));
+        let Some(member) = running.find(|member| !now.is_voter(*member)) else {
             return false;
         };
 
         let known = now.member(member.node);
-        let mut context = known.map_or_else(Default::default, |it| convert::context(&it.context));
+        let mut context =
+            known.map_or_else(Default::default, |member| convert::context(&member.context));
         context.address = address(host_of(member));
         context.standby = true;
 
@@ -128,7 +132,7 @@ impl<A: App> World<A> {
         let Some(status) = process.and_then(|process| process.replica.status()) else {
             return Ok(());
         };
-        // A learner is readmitted without a joint membership, and on the word of the leader.
+        // A learner is readmitted without a joint configuration, and on the word of the leader.
         let old = status.membership.outgoing();
         if old.is_empty() {
             return Ok(());
@@ -149,7 +153,9 @@ impl<A: App> World<A> {
             answers.any(|(at, to, from)| window.contains(at) && (*to, *from) == (host, voter))
         };
         let others = old.iter().filter(|node| **node != voter.node);
-        let witnesses = others.filter(|it| !has_heard((it.0 - 1) as usize)).count();
+        let witnesses = others
+            .filter(|node| !has_heard((node.0 - 1) as usize))
+            .count();
         hold(
             witnesses > old.len() / 2,
             "I26 only a voter that is silent for a majority is replaced",
@@ -182,7 +188,7 @@ impl<A: App> World<A> {
         self.run_until(self.now() + after)?;
 
         let voters = self.replaceable_voters(good).unwrap_or_default();
-        let Some(follower) = voters.into_iter().map(host_of).find(|it| *it != leader) else {
+        let Some(follower) = voters.into_iter().map(host_of).find(|host| *host != leader) else {
             return Ok(());
         };
         self.disconnect(leader, follower);
@@ -216,7 +222,7 @@ impl<A: App> World<A> {
     fn replaceable_voters(&self, good: &[usize]) -> Option<Vec<MemberId>> {
         let now = self.leading_raft(good)?.membership();
         let members = now.members().map(|(member, _)| member);
-        let voters: Vec<MemberId> = members.filter(|it| now.is_voter(*it)).collect();
+        let voters: Vec<MemberId> = members.filter(|member| now.is_voter(*member)).collect();
         let has_standby = standbys(now).next().is_some();
         (voters.len() >= 3 && has_standby && !self.is_member_missing(good)).then_some(voters)
     }

@@ -1,8 +1,8 @@
 //! Rolling upgrades. Some nodes start with an older release, are upgraded during the faults, and
 //! are sometimes downgraded again.
 //!
-//! The cluster version must not rise while a member does not support it, and has to rise in the
-//! end. A downgraded node must stop before a command that it does not know.
+//! The cluster version must not be upgraded while a member does not support the new one, and has to
+//! be upgraded in the end. A downgraded node must stop before a command that it does not know.
 //!
 //! All nodes run the same build. The older release is simulated by a node that supports only
 //! version 1. Some commands declare that they need version 2.
@@ -63,8 +63,8 @@ impl<A: App> World<A> {
         }
 
         let process = self.hosts[host].process.as_ref();
-        let has_risen = process.is_some_and(|it| it.replica.awaits_upgrade_snapshot());
-        if has_risen && !self.hosts.iter().any(|it| it.downgraded) {
+        let has_risen = process.is_some_and(|process| process.replica.awaits_upgrade_snapshot());
+        if has_risen && !self.hosts.iter().any(|machine| machine.downgraded) {
             self.upgrade(host, 0, Duration::from_millis(100));
         }
     }
@@ -113,7 +113,8 @@ impl<A: App> World<A> {
         processes.find(|process| process.leads())?.replica.raft()
     }
 
-    /// Returns whether a member is not among these hosts. Then the cluster version cannot rise.
+    /// Returns whether a member is not among these hosts. Then the cluster version cannot be
+    /// upgraded.
     pub(crate) fn is_member_missing(&self, hosts: &[usize]) -> bool {
         let is_here = |member| {
             let mut all = hosts.iter();
@@ -138,14 +139,14 @@ impl<A: App> World<A> {
             && processes.all(|process| process.replica.version() < NEWER)
     }
 
-    /// Returns whether the cluster version is the newest one that all members support, or cannot
-    /// rise.
+    /// Returns whether the cluster version is the newest one that all members support, or cannot be
+    /// upgraded.
     pub(crate) fn is_version_raised(&self, hosts: &[usize]) -> bool {
         let Some(raft) = self.leading_raft(hosts) else {
             return false;
         };
 
-        // Without an answer of every member, the version cannot rise.
+        // An upgrade needs a response from every member.
         if self.is_member_missing(hosts) {
             return true;
         }

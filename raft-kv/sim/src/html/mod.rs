@@ -26,7 +26,7 @@ use pack::Packer;
 
 const PAGE: &str = include_str!("page.html");
 const STYLE: &str = include_str!("style.css");
-/// In the order of their dependencies.
+/// The page's scripts, in the order of their dependencies.
 const SCRIPTS: [&str; 6] = [
     include_str!("model.js"),
     include_str!("theme.js"),

@@ -1,4 +1,4 @@
-//! The page has the whole trace and needs no other files.
+//! Tests that the HTML page has the whole trace and needs no other files.
 
 use std::collections::BTreeMap;
 use std::sync::LazyLock;

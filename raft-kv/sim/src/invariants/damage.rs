@@ -1,4 +1,4 @@
-//! Checks what a repair leaves of a damaged disk (I20).
+//! Checks what a repair leaves of a corrupt disk (I20).
 
 use raft_core::{LogId, MemberId};
 
@@ -19,7 +19,8 @@ impl Checks {
         state.is_some_and(|state| state.claim.is_some())
     }
 
-    /// A node starts for the first time after damage. From now on, `stored` is expected there.
+    /// Checks the first start of a node after corruption. From now on, its disk is expected to hold
+    /// `stored`.
     pub(crate) fn on_repair(
         &mut self,
         host: usize,
@@ -58,8 +59,8 @@ impl Checks {
         })
     }
 
-    /// Like [`Self::on_repair`], for a node whose last write is corrupted. It cannot know that it has
-    /// lost this write, but must have or claim the entries up to `kept`.
+    /// Like [`Self::on_repair`], for a node whose last write is corrupted. It cannot know that it
+    /// has lost this write, but must have or claim the entries up to `kept`.
     pub(crate) fn on_lost_write(
         &mut self,
         host: usize,

@@ -57,7 +57,7 @@ impl Checks {
 }
 
 /// Returns whether `next` may directly follow `before`. The voters have to be the same members, or
-/// `next` starts or ends a joint membership.
+/// `next` starts or ends a joint configuration.
 fn follows(before: &Membership, next: &Membership) -> bool {
     let voters = |of: &Membership, ids: &[NodeId]| -> Option<BTreeSet<MemberId>> {
         let member = |id: &NodeId| {
@@ -71,7 +71,7 @@ fn follows(before: &Membership, next: &Membership) -> bool {
     };
 
     let was = voters(before, before.voters());
-    // Outside of a joint membership, only the learners may change.
+    // Outside of a joint configuration, only the learners may change.
     if !next.is_joint() {
         return voters(next, next.voters()) == was;
     }

@@ -22,28 +22,28 @@
 //! | I16 | A lock has one holder, and fencing tokens increase. A semaphore has at most as many as its limit, and no client waits beside a free slot for good. If another client changes the holder's key, the holder believes that it has the lock only until it receives the event. A lease lasts its full time, and expires if no client renews it |
 //! | I17 | A watcher receives every change once and in order |
 //! | I18 | A leader accepts no writes while its disk has too much to write. Long reads leave time for other events |
-//! | I19 | Every client operation ends, and a node answers every request that it took |
+//! | I19 | Every client operation ends, and a node responds to every request that it took |
 //! | I20 | A repaired data directory has all that the node acknowledged, or claims it. The node does not vote again in a term |
 //! | I21 | A user learns and does only what the access document allows, also while an admin changes it |
 //! | I22 | A leader applies committed entries without waiting for its own disk |
 //! | I23 | The history in a node's files has the true keys and changes of each revision |
-//! | I24 | A node keeps its history until it is compacted, except after a snapshot, damage or a limit |
-//! | I25 | The data files have all items of the snapshot, unless a fault has damaged them |
+//! | I24 | A node keeps its history until it is compacted, except after a snapshot, corruption or a limit |
+//! | I25 | The data files have all items of the snapshot, unless a fault has corrupted them |
 //! | I26 | Only a voter that was silent for a majority is replaced or readmitted. With a standby, the number of voters stays the same, and the next replacement waits |
 //! | I27 | A node sends only what its own release can decode |
-//! | I28 | A database is intact, and has at least the entries of the snapshot, unless a fault has damaged the disk |
-//! | I29 | A fetched database is durable once it is installed. It has all entries that the node has applied, unless a fault has damaged the disk |
-//! | I30 | No member reports that it differs from another one, unless the simulator falsifies its hashes |
-//! | I31 | Only a member that was damaged or rolled back is reported to have lost acknowledged entries |
+//! | I28 | A database is intact, and has at least the entries of the snapshot, unless a fault has corrupted the disk |
+//! | I29 | A fetched database is durable once it is installed. It has all entries that the node has applied, unless a fault has corrupted the disk |
+//! | I30 | No member reports a replica divergence, unless the simulator falsifies its hashes |
+//! | I31 | Only a member that was corrupted or rolled back is reported to have lost acknowledged entries |
 //! | I32 | No node reports a fork, because the faults stay within the limits of `docs/rollbacks.md` |
 //! | I33 | A survey gives up only after its timeout, which counts the time that another node has missed the voter |
-//! | L1 to L6 | After the faults, a leader is elected and stays, requests succeed, and all nodes catch up. Pending promotions finish, and the cluster version rises |
+//! | L1 to L6 | After the faults, a leader is elected and stays, requests succeed, and all nodes catch up. Pending promotions finish, and the cluster version is upgraded |
 //! | L7 | Leadership moves once if the leader is slow, and at most twice if each leader is. It stays if a follower is slow, or if all nodes are |
 //! | L8 | Every node gets the history since the last compaction, unless a limit or a fault may have destroyed it |
-//! | L9 | If all nodes are damaged, they repair each other. If no copy of something is left, they say so |
+//! | L9 | If all nodes are corrupt, they repair each other. If no copy of something is left, they say so |
 //! | L10 | A standby replaces each dead voter |
-//! | L11 | All members get intact databases with equal content. A running node replaces a damaged one |
-//! | L12 | All voters report a member whose output or state differs, and the entry. That ends with its cause, and idle members compare nothing |
+//! | L11 | All members get intact databases with equal content. A running node replaces a corrupt one |
+//! | L12 | All voters report a member whose output or state diverges, and the entry. The report ends with its cause, and idle members compare nothing |
 //! | L13 | Leadership returns to the voter with the highest priority, and stays there |
 //! | L14 | A wiped voter is readmitted, if the nodes are told to do that |
 //!
@@ -121,7 +121,7 @@ struct Seen {
     led_from: Index,
 }
 
-/// What is known about the whole cluster.
+/// The checker of the safety invariants, with its record of every node's disk and state.
 #[derive(Debug)]
 pub(crate) struct Checks {
     images: Vec<DiskImage>,
@@ -133,8 +133,8 @@ pub(crate) struct Checks {
     /// The hash of the state after each entry.
     states: Vec<Option<u64>>,
     votes: BTreeMap<(MemberId, Term), MemberId>,
-    /// The contents of disks before they were wiped, damaged or rolled back. Entries on them still
-    /// count as acknowledged.
+    /// The contents of disks before they were wiped, corrupted or rolled back. Entries on them
+    /// still count as acknowledged.
     wiped: Vec<(MemberId, DiskImage)>,
     /// The member on each machine.
     members: Vec<Option<MemberId>>,
@@ -194,7 +194,7 @@ impl Checks {
         self.leaders.len()
     }
 
-    /// A disk was wiped.
+    /// Records that a node's disk was wiped.
     pub(crate) fn on_wipe(&mut self, host: usize) {
         let former = std::mem::take(&mut self.images[host]);
         self.boots[host] = Boot::ZERO;
@@ -295,7 +295,8 @@ impl Checks {
             )?;
         }
 
-        // After the writes above: a snapshot in the same write comes before its entries.
+        // Check the memberships last, because a snapshot in the same write comes before its
+        // entries.
         self.on_memberships(host, job, raft)
     }
 
@@ -380,10 +381,10 @@ impl Checks {
         })?;
 
         self.seen[host].leads = true;
-        // The log that it was elected with. The no-op follows after it.
+        // The end of the log with which the leader was elected. Its no-op follows.
         self.seen[host].led_from = self.images[host].requested_last();
 
-        // These are the entries that it must have (Raft paper §5.4, Leader Completeness).
+        // These are the entries that the leader must have (Raft paper §5.4, Leader Completeness).
         let needed = self.committed.partition_point(|entry| entry.by < term);
         let Some(last) = needed
             .checked_sub(1)
@@ -527,7 +528,7 @@ impl Checks {
         )
     }
 
-    /// Returns whether an entry is on the disks of a majority. In a joint membership, both
+    /// Returns whether an entry is on the disks of a majority. In a joint configuration, both
     /// majorities need it.
     fn has_quorum(&self, index: Index, digest: EntryDigest, membership: &Membership) -> bool {
         let has = |id: &NodeId| {
@@ -540,8 +541,11 @@ impl Checks {
                 incarnation: known.incarnation,
             });
 
-            let here = self.members.iter().position(|now| *now == member);
-            let here = here.and_then(|host| self.images.get(host));
+            let here = self
+                .members
+                .iter()
+                .position(|now| *now == member)
+                .and_then(|host| self.images.get(host));
             // A member that lost its disk had the entry when it acknowledged it.
             let former = self
                 .wiped
@@ -551,7 +555,7 @@ impl Checks {
             images.any(|image| image.on_disk(index) == Some(digest))
         };
 
-        // Replaced members do not answer any more, but still count.
+        // Replaced members do not respond any more, but still count.
         let half = |voters: &[NodeId], silent: usize| {
             let having = voters.iter().filter(|id| has(id)).count();
             voters.len() + silent == 0 || having * 2 > voters.len() + silent

@@ -1,4 +1,4 @@
-//! Follows a disk that forgets. I4, I6 and I13 then check that this costs no entry and no vote.
+//! Tracks disk rollbacks. I4, I6 and I13 then check that a rollback costs no entry and no vote.
 
 use std::collections::BTreeMap;
 
@@ -7,7 +7,7 @@ use raft_core::{Boot, Index, LogId, MemberId, Membership};
 use super::disk_image::DiskImage;
 use super::{Checked, Checks, hold};
 
-/// What a start from a copy of a disk must find.
+/// The content that a node must find when it starts from an old copy of its disk.
 #[derive(Clone)]
 pub(crate) struct ExpectedDisk {
     image: DiskImage,
@@ -30,8 +30,8 @@ impl Checks {
         self.boots[host] = copy.boot;
     }
 
-    /// A member is about to forget. Returns how up to date its log has to become, so that the log
-    /// alone keeps all of its promises again.
+    /// Records that a member is about to lose data in a rollback. Returns how up to date its log
+    /// has to become, so that the log alone keeps all of its promises again.
     pub(crate) fn on_forgetting(&mut self, host: usize, member: MemberId) -> LogId {
         // A vote for itself has promised nothing, unless the node has won. Its campaign is over.
         self.votes.retain(|&(voter, term), candidate| {
@@ -50,16 +50,20 @@ impl Checks {
     pub(crate) fn last_on_disk(&self, host: usize) -> LogId {
         let index = self.images[host].last();
         let last = self.images[host].on_disk(index);
-        last.map_or(LogId::ZERO, |it| LogId {
+        last.map_or(LogId::ZERO, |digest| LogId {
             index,
-            term: it.term,
+            term: digest.term,
         })
     }
 
     /// Returns the newest committed membership, and all later ones.
     pub(crate) fn current_memberships(&self) -> BTreeMap<LogId, &Membership> {
         // A node that catches up appends earlier memberships again.
-        let mut all: BTreeMap<_, _> = self.memberships.iter().map(|(at, it)| (*at, it)).collect();
+        let mut all: BTreeMap<_, _> = self
+            .memberships
+            .iter()
+            .map(|(at, membership)| (*at, membership))
+            .collect();
         let committed = all.keys().copied().rfind(|at| self.is_committed(*at));
         all.split_off(&committed.unwrap_or_default())
     }

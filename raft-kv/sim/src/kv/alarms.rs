@@ -17,7 +17,7 @@ impl Alarms {
         CommandReply::AlarmSet { changed }
     }
 
-    /// Returns the kind of the alarm that refuses the command of a client, if there is one.
+    /// Returns the kind of the alarm that rejects the command of a client, if there is one.
     pub(super) fn against(&self, operation: &Operation) -> Option<AlarmKind> {
         let needs_space = match operation {
             Operation::SetAlarm(_) | Operation::SetAccess(_) => return None,

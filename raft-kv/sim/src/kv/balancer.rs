@@ -3,11 +3,11 @@
 use crate::network::Path;
 use crate::node::host::address;
 
-/// The only address that such a client can reach.
+/// The load balancer's address, the only one that a client behind it can reach.
 pub(super) const BALANCER: &str = "balancer:1";
 
-/// Passes connections to all machines in turn. It has no health checks, so it also chooses nodes
-/// that are down, cut off, removed or not added yet.
+/// Passes connections to all machines round-robin. It has no health checks, so it also chooses
+/// nodes that are down, cut off, removed or not added yet.
 pub(super) struct Balancer {
     hosts: usize,
     last: usize,

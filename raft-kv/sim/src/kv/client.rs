@@ -35,17 +35,18 @@ pub(super) struct Client {
     names: BTreeMap<LinkId, ConnectionId>,
     addresses: BTreeMap<ConnectionId, String>,
     given: Vec<String>,
-    /// Its only way to the nodes, if it cannot reach them directly.
+    /// The load balancer, if the client cannot reach the nodes directly.
     balancer: Option<Balancer>,
-    /// The connections that it opens through another node.
+    /// The connections that the client opens through another node.
     forwarded: BTreeSet<ConnectionId>,
-    /// The cluster that its last attempt to connect has expected.
+    /// The cluster that the client's last attempt to connect has expected.
     cluster: [u8; 16],
-    /// The addresses that it has connected to.
+    /// The addresses that the client has connected to.
     reached: BTreeSet<String>,
-    /// Whether a node has sent it the addresses of the members.
+    /// Whether a node has sent the client the addresses of the members.
     knows_members: bool,
-    /// Whether all nodes that it knew were lost for good before one of them named the members.
+    /// Whether all nodes that the client knew were lost for good before one of them named the
+    /// members.
     is_stranded: bool,
     /// The number of connections to addresses that the client was not given.
     found: u64,
@@ -53,7 +54,7 @@ pub(super) struct Client {
     open: BTreeMap<RequestKey, usize>,
     /// The user and its proof, for access control.
     caller: Caller,
-    /// Changes the rights of the users, if this client does that.
+    /// The admin who changes the users' permissions, if this client has that role.
     governor: Option<Governor>,
     /// Generates the requests.
     user: User,
@@ -61,7 +62,7 @@ pub(super) struct Client {
     /// The writes that were sent at least once, by session and number.
     sent: BTreeSet<(u64, u64)>,
     retries: u64,
-    /// Whether some of its commands need the newer cluster version.
+    /// Whether some of the client's commands need the newer cluster version.
     mixes: bool,
     newer_open: BTreeSet<RequestKey>,
     newer: u64,
@@ -141,8 +142,8 @@ impl Client {
         };
 
         if frame.kind == kind::RESPONSE {
-            let response = wire::decode_response(frame.body);
-            let response = response.expect("I27: a node sends only responses that can be decoded");
+            let response = wire::decode_response(frame.body)
+                .expect("I27: a node sends only responses that can be decoded");
             self.knows_members |= matches!(response.body, Ok(api::Reply::Addresses(_)));
             self.machine
                 .received(now, connection, frame.request_id, response);
@@ -153,7 +154,8 @@ impl Client {
     /// machine, because an address that it forgets is a bug.
     pub(super) fn recovered(&mut self, hosts: &[usize]) {
         let mut remaining = hosts.iter().map(|&host| address(host));
-        let knows_one = remaining.any(|it| self.given.contains(&it) || self.reached.contains(&it));
+        let knows_one = remaining
+            .any(|address| self.given.contains(&address) || self.reached.contains(&address));
         self.is_stranded = !self.knows_members && !knows_one;
     }
 
@@ -223,8 +225,10 @@ impl Client {
     fn plan(&mut self, now: Time, number: usize, resting: bool, sim: &mut Sim<'_, Kv>) {
         let next = self.machine.next_deadline();
         let own = self.user.next_at(resting);
-        let governor = self.governor.as_ref().filter(|_| !resting);
-        let governor = governor.map(Governor::next_at);
+        let governor = match &self.governor {
+            Some(governor) if !resting => Some(governor.next_at()),
+            _ => None,
+        };
         let Some(at) = next.into_iter().chain(own).chain(governor).min() else {
             return;
         };
@@ -248,7 +252,8 @@ impl Client {
         &mut self,
         number: usize,
         connection: ConnectionId,
-        (address, path): (String, Path),
+        address: String,
+        path: Path,
         sim: &mut Sim<'_, Kv>,
     ) -> LinkId {
         let link = sim.fresh_link();
@@ -278,7 +283,7 @@ impl Client {
 
         self.close(connection, sim);
         self.forwarded.insert(connection);
-        Some(self.dial(number, connection, (address, path), sim))
+        Some(self.dial(number, connection, address, path, sim))
     }
 
     fn close(&mut self, connection: ConnectionId, sim: &mut Sim<'_, Kv>) {
@@ -414,11 +419,11 @@ impl Kv {
                     cluster,
                 } => {
                     client.cluster = cluster;
-                    let target = match &mut client.balancer {
+                    let (address, path) = match &mut client.balancer {
                         Some(balancer) => balancer.resolve(address),
                         None => (address, Path::Direct),
                     };
-                    let link = client.dial(number, connection, target, sim);
+                    let link = client.dial(number, connection, address, path, sim);
                     self.owners.insert(link, number);
                 }
                 Output::Forward { connection, .. } => {

@@ -1,4 +1,5 @@
-//! Until when a client may rely on its lease by its own clock, as in [`raft_kv_client`].
+//! A client's view of its leases and locks: how long it may rely on them by its own clock, as in
+//! [`raft_kv_client`].
 
 use std::time::Duration;
 
@@ -8,15 +9,15 @@ use raft_kv_api::{LeaseId, Token};
 use crate::clock::Clocks;
 use crate::event_queue::Time;
 
-/// The clocks of the client and the leader may differ by one part in this many.
+/// The allowed drift between the clocks of the client and the leader, as one part in this many.
 const MARGIN: u32 = 50;
 
-/// An answer that renewed a lease. The time to live starts with the request.
+/// A successful grant or renewal of a lease. The time to live starts with the request.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Promise {
     pub(super) asked: Time,
     pub(super) answered: Time,
-    /// Until when the client relies on it.
+    /// Until when the client relies on the lease.
     pub(super) until: Time,
 }
 
@@ -25,7 +26,7 @@ pub(super) struct Promise {
 pub(super) struct HeldLease {
     pub(super) lease: LeaseId,
     pub(super) ttl: Duration,
-    /// At least one, the first by its grant.
+    /// The grant, followed by all renewals.
     pub(super) promises: Vec<Promise>,
 }
 
@@ -41,7 +42,7 @@ impl HeldLease {
         held
     }
 
-    /// The lease was granted or renewed. `pace` is the speed of the client's clock, in thousandths.
+    /// Records a grant or renewal. `clock_rate` is the speed of the client's clock, in thousandths.
     pub(super) fn promise(&mut self, pace: u32, asked: Time, now: Time) {
         let own = self.ttl - self.ttl / MARGIN;
         self.promises.push(Promise {
@@ -51,7 +52,7 @@ impl HeldLease {
         });
     }
 
-    /// Until when the client relies on it if it is not renewed again.
+    /// Until when the client relies on the lease if it is not renewed again.
     pub(super) fn until(&self) -> Time {
         let untils = self.promises.iter().map(|promise| promise.until);
         untils.max().unwrap_or_default()
@@ -91,7 +92,8 @@ pub(super) struct Belief {
     pub(super) limit: usize,
     pub(super) token: Token,
     pub(super) from: Time,
-    /// When it gave up the lock or noticed the loss. `None` if it held the lock until the end.
+    /// When the client gave up the lock or noticed the loss. `None` if it held the lock until the
+    /// end.
     pub(super) given_up: Option<Time>,
     pub(super) lease: LeaseId,
 }

@@ -1,4 +1,4 @@
-//! Converts requests and answers for the checkers, and counts concurrent operations.
+//! Converts requests and replies for the checkers, and counts concurrent operations.
 
 use std::collections::BTreeMap;
 
@@ -74,7 +74,7 @@ pub(super) fn input(ask: &Ask) -> Option<Input> {
     }
 }
 
-/// Converts an answer. Returns `None` if it is unknown whether a write was applied.
+/// Converts a reply. Returns `None` if it is unknown whether a write was applied.
 pub(super) fn output(end: &End) -> Option<Output> {
     let End::Replied { header, reply } = end else {
         return None;
@@ -125,7 +125,7 @@ pub(super) fn concurrent_on_a_key(operations: &[Operation]) -> u64 {
             _ => continue,
         };
 
-        // Without an answer, an operation can still take effect at any time.
+        // Without a reply, an operation can still take effect at any time.
         let end = operation
             .ended
             .as_ref()

@@ -1,5 +1,5 @@
-//! Compares the answers of the clients with the expected history. The order is known from the log,
-//! so there is no search.
+//! Compares the replies that clients received with the expected history. The order is known from
+//! the log, so there is no search.
 //!
 //! The check does not trust the log: it verifies this order against the model and the times of the
 //! requests. A wrong order can raise a false alarm, but cannot hide a violation.
@@ -36,7 +36,7 @@ pub(super) struct HistoryChecker<'a> {
 /// there, then the time of its request.
 type Position = (u64, bool, Time);
 
-/// An operation at its position.
+/// An operation with its position in the linearization order.
 type Placed = (Position, linearizability::Operation<Input, Output>);
 
 impl HistoryChecker<'_> {
@@ -117,7 +117,7 @@ impl HistoryChecker<'_> {
     }
 
     /// Checks I14. The writes are in the order of the log, and each read is where its node was.
-    /// Every answer has to agree with the model. No operation may come after one that started only
+    /// Every reply has to agree with the model. No operation may come after one that started only
     /// when the first had ended.
     fn order(
         &self,
@@ -131,8 +131,10 @@ impl HistoryChecker<'_> {
                 continue;
             };
 
-            let answer = operation.ended.as_ref();
-            let answer = answer.and_then(|(at, end)| Some((*at, end, output(end)?)));
+            let answer = operation
+                .ended
+                .as_ref()
+                .and_then(|(at, end)| Some((*at, end, output(end)?)));
 
             let effect = executed.get(&number).copied();
             let output = answer.as_ref().map(|(_, _, output)| output);
@@ -178,12 +180,12 @@ impl HistoryChecker<'_> {
             ));
         }
 
-        // These end leases, which changes what clients see.
+        // The leaders' commands end leases, which changes what clients see.
         all.extend(
             oracle
                 .leader_commands
                 .iter()
-                .map(|it| of_leader(it, oracle)),
+                .map(|command| of_leader(command, oracle)),
         );
 
         self.add_refused_renewals(&mut all, oracle, marks);
@@ -195,8 +197,8 @@ impl HistoryChecker<'_> {
         })
     }
 
-    /// Adds the renewals that were told that their lease is gone. A refusal names no entry, so each
-    /// gets the earliest position that could explain it.
+    /// Adds the renewals that were told that their lease is gone. A rejection names no entry, so
+    /// each gets the earliest position that could explain it.
     fn add_refused_renewals(&self, all: &mut Vec<Placed>, oracle: &Oracle, marks: &mut Marks) {
         for (number, operation) in self.operations.iter().enumerate() {
             let Some((at, End::NotApplied(failure))) = &operation.ended else {
@@ -230,8 +232,9 @@ impl HistoryChecker<'_> {
         }
     }
 
-    /// Checks the rights for an operation. Returns a mark if they or an alarm have refused it,
-    /// because the model includes neither. `executed` has compared the replies about alarms.
+    /// Checks the permissions for an operation. Returns a mark if they or an alarm have rejected
+    /// it, because the model includes neither. `check_executions` has compared the replies about
+    /// alarms.
     fn refusal(
         &self,
         number: usize,
@@ -269,7 +272,7 @@ impl HistoryChecker<'_> {
             else {
                 continue;
             };
-            // `order` has checked the reads of the newest state.
+            // `check_linearizable` has checked the reads of the newest state.
             let Some((at, end)) = operation.ended.as_ref().filter(|_| query.revision > 0) else {
                 continue;
             };
@@ -337,7 +340,7 @@ fn of_leader(command: &LeaderCommand, oracle: &Oracle) -> Placed {
     ((command.index, false, when), operation)
 }
 
-/// Compares the replies that the model does not include. `order` checks the others.
+/// Compares the replies that the model does not include. `check_linearizable` checks the others.
 fn contradicts(oracle: &Oracle, expected: &CommandReply, reply: &CommandReply) -> bool {
     match expected {
         // To disarm also counts as a change if the store is full. The oracle knows no sizes.

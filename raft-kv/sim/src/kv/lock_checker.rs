@@ -30,14 +30,14 @@ const NAME_TOKEN: &str = "I16 fencing tokens increase";
 const NAME_LEASE: &str = "I16 a lease lasts its full time";
 const NAME_END: &str = "I16 a lease expires if it is not renewed";
 
-/// How a key in the queue of a lock lost its place or its lease.
+/// How a key in the queue of a lock lost its position or its lease.
 struct Loss {
     revision: Revision,
     /// The kind of the change.
     mark: Mark,
     /// Whether the lease was alive afterwards. If not, the holder's clock had to warn it in time.
     lease_lives: bool,
-    /// When the key lost its place. Only then can another client get the lock.
+    /// The revision at which the key lost its position. Only then can another client get the lock.
     gone: Option<Revision>,
 }
 
@@ -64,7 +64,7 @@ impl LockChecker<'_> {
         }
 
         let left: Vec<_> = oracle.state(oracle.last()).leases().collect();
-        // They were not renewed for a long time, so they must have expired.
+        // The leases were not renewed for a long time, so they must have expired.
         hold(left.is_empty(), NAME_END, || {
             format!("leases {left:?} still exist at the end")
         })
@@ -113,7 +113,8 @@ impl LockChecker<'_> {
     }
 
     /// Checks that no client waits beside a free slot for good: after each reply, its watches cover
-    /// a change that leads it to its turn. The checks of the watches show that such changes arrive.
+    /// a change that leads to its acquiring the lock. The checks of the watches show that such
+    /// changes arrive.
     fn waiters(&self, lock: &Bytes, turns: &Turns, oracle: &Oracle, marks: &mut Marks) -> Checked {
         let all = self
             .lockers
@@ -142,8 +143,11 @@ impl LockChecker<'_> {
     /// another client changes the holder's key, the holder may believe that it has the lock until
     /// it receives that change.
     fn holders(&self, lock: &Bytes, turns: &Turns, oracle: &Oracle, marks: &mut Marks) -> Checked {
-        let all = self.lockers.iter().flat_map(|locker| locker.beliefs());
-        let all = all.filter(|belief| belief.lock == lock);
+        let all = self
+            .lockers
+            .iter()
+            .flat_map(|locker| locker.beliefs())
+            .filter(|belief| belief.lock == lock);
         let mut beliefs: Vec<(&Belief, Option<Loss>)> =
             all.map(|belief| (belief, loss(belief, oracle))).collect();
         beliefs.sort_by_key(|(belief, _)| belief.token);
@@ -189,8 +193,8 @@ impl LockChecker<'_> {
                     continue;
                 }
 
-                // A fast clock may end a lease while the news of its turn is on the way to the
-                // client (the first exception above).
+                // A fast clock may end a lease while the event that grants the lock is on the way
+                // to the client (the first exception above).
                 let is_in_order = earlier.from <= belief.from;
                 if !is_in_order && self.lease_is(Validity::OutrunByNode, earlier, earlier.from) {
                     continue;
@@ -298,11 +302,11 @@ impl LockChecker<'_> {
     }
 }
 
-/// The revision at which each key of a lock got its turn, by its token.
+/// The revision at which each key of a lock acquired the lock, by its token.
 type Turns = BTreeMap<Token, Revision>;
 
-/// Applies the rule itself: a key has its turn if fewer older keys exist than its limit, and all of
-/// them have that limit.
+/// Computes when each key acquired the lock, independently of the client library. A key holds the
+/// lock if fewer older keys exist than its limit, and all of them have that limit.
 fn turns(lock: &Bytes, oracle: &Oracle) -> Turns {
     let keys = queue::keys(lock);
     let mut queue: BTreeMap<&Bytes, Token> = BTreeMap::new();
@@ -352,7 +356,7 @@ fn is_deleted(lost: Option<&Loss>, at: Time, oracle: &Oracle) -> bool {
         .is_some_and(|revision| oracle.is_made(revision, at))
 }
 
-/// Returns the first change by which the holder's key lost its place in the queue or its lease.
+/// Returns the first change by which the holder's key lost its position in the queue or its lease.
 fn loss(belief: &Belief, oracle: &Oracle) -> Option<Loss> {
     let mut changes = (belief.token + 1..=oracle.newest()).filter_map(|revision| {
         let mut events = oracle.changes(revision).iter();
@@ -367,7 +371,7 @@ fn loss(belief: &Belief, oracle: &Oracle) -> Option<Loss> {
 
     let (revision, mark) = changes.next()?;
 
-    // Without its lease, the key still keeps its place in the queue.
+    // Without its lease, the key still keeps its position in the queue.
     let has_place = |mark: Mark| mark == Mark::LockLeaseRemoved;
     let gone = if has_place(mark) {
         changes.find(|(_, mark)| !has_place(*mark))
@@ -418,7 +422,7 @@ fn guarded_writes(lock: &Bytes, operations: &[Operation], marks: &mut Marks) -> 
         }
     }
 
-    // In the order of the revisions, because answers can overtake each other.
+    // Sort by revision, because replies can overtake each other.
     written.sort_unstable();
     for pair in written.windows(2) {
         let [(before, lower), (after, higher)] = *pair else {

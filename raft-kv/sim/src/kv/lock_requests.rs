@@ -25,7 +25,7 @@ fn guarded(lock: &Bytes) -> Bytes {
 }
 
 impl Locker {
-    /// Returns its next request, if there is one.
+    /// Returns the client's next request, if there is one.
     pub(super) fn step(&mut self, now: Time, machine: &mut Machine) -> Option<NewRequest> {
         let lease = self.lease();
         let won = self.won.clone();
@@ -41,14 +41,14 @@ impl Locker {
                 self.choose_lock(now);
                 Ask::Write(Operation::Grant(self.grant()))
             }
-            // With the same lease, it would keep its lock and its limit for the whole run.
+            // With the same lease, the client would keep its lock and its limit for the whole run.
             Stage::Leased if self.rng.u8(0..8) == 0 => {
                 Ask::Write(Operation::Revoke(Revoke { lease }))
             }
             Stage::Leased => match self.rng.u8(0..6) {
                 0 => self.leased_put(lease),
                 which => match won {
-                    // It does not hold that lock any more.
+                    // A write as a former holder, with an outdated fencing token.
                     Some(won) if which == 1 => self.guarded_put(&won),
                     _ => self.enter(),
                 },
@@ -86,8 +86,8 @@ impl Locker {
         Some(NewRequest::of(ask))
     }
 
-    /// Chooses the lock for its next lease. Sometimes it uses the semaphore with another limit, or
-    /// as a client of etcd would.
+    /// Chooses the lock for the next lease. Sometimes the client uses the semaphore with another
+    /// limit, or as a client of etcd would.
     fn choose_lock(&mut self, now: Time) {
         let prefers_first = (now.as_secs() / PREFERENCE_SECONDS).is_multiple_of(2);
         let is_exception = self.rng.u8(0..6) == 0;
@@ -103,7 +103,7 @@ impl Locker {
         };
     }
 
-    /// Returns the number of keys that it reads of the queue, including its own.
+    /// Returns the number of keys that the client reads from the queue, including its own.
     fn read_limit(&self) -> u64 {
         self.own_limit() as u64 + self.waiters_read
     }
@@ -112,7 +112,7 @@ impl Locker {
         self.limit.unwrap_or(1)
     }
 
-    /// Returns its request to join the queue.
+    /// Returns the client's request to join the queue.
     pub(super) fn entry(&self) -> Entry {
         Entry {
             name: self.lock.clone(),
@@ -140,8 +140,8 @@ impl Locker {
         }
     }
 
-    /// Changes the key of another client, which loses the lock or its place in the queue by that. A
-    /// key without a lease would block the lock for ever, so it is deleted.
+    /// Changes the key of another client, which loses the lock or its position in the queue by
+    /// that. A key without a lease would block the lock for ever, so it is deleted.
     fn tamper(&mut self, other: &KeyValue) -> Ask {
         let delete = |key: Bytes| {
             Step::Delete(Delete {
@@ -160,7 +160,7 @@ impl Locker {
         let then = match (other.lease, self.rng.u8(0..4)) {
             (0, _) | (_, 0) => vec![delete(other.key.clone())],
             (lease, 1) => vec![delete(other.key.clone()), put(lease)],
-            // It must not get the lock, because it loses its own key in the same revision.
+            // This client must not get the lock, because it loses its own key in the same revision.
             (_, 2) => vec![delete(other.key.clone()), delete(self.entry().key)],
             _ => vec![put(0)],
         };

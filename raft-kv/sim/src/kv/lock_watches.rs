@@ -1,5 +1,5 @@
-//! The watches of a client that waits for a lock or holds it. Its [`Position`] decides what to watch
-//! and what an event means, as in the client library.
+//! The watches of a client that waits for a lock or holds it. Its [`Position`] decides what to
+//! watch and what an event means, as in the client library.
 
 use std::collections::BTreeMap;
 
@@ -40,7 +40,7 @@ impl QueueWatches {
         &self.streams
     }
 
-    /// The machine asks a node for a watch.
+    /// Records that the request machine has sent a watch request to a node.
     pub(super) fn sent(&mut self, now: Time, key: WatchKey, address: &str) {
         if let Some(&stream) = self.open.get(&key) {
             self.streams[stream].at.push((now, address.to_owned()));

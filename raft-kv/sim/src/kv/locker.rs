@@ -1,4 +1,4 @@
-//! A client that holds leases and locks. It enters the queue, waits for its turn, writes as the
+//! A client that holds leases and locks. It enters the queue, waits for the lock, writes as the
 //! holder, and releases the lock in every possible way, also too late. Sometimes it changes the key
 //! of another client. It follows the recipe of the client library, `lock_queue`. Its clock runs at
 //! its own pace, within the margin of the library.
@@ -25,13 +25,13 @@ use crate::random::until_next;
 /// The progress of a client with its lock.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Stage {
-    /// It has no lease.
+    /// The client has no lease.
     Idle,
-    /// It has a lease, but no key in the queue.
+    /// The client has a lease, but no key in the queue.
     Leased,
-    /// Its key is in the queue, and does not hold the lock yet.
+    /// The client's key is in the queue, and does not hold the lock yet.
     Waiting,
-    /// Its key holds the lock.
+    /// The client's key holds the lock.
     Holding,
 }
 
@@ -47,27 +47,28 @@ pub(super) struct Won {
 pub(super) struct Locker {
     pub(super) number: usize,
     pub(super) rng: Rng,
-    /// The speed of its clock, in thousandths.
+    /// The speed of the client's clock, in thousandths.
     pace: u32,
     pause: Duration,
     next_at: Time,
     pub(super) stage: Stage,
     pub(super) lock: Bytes,
-    /// Its limit for that lock. With `None`, it behaves like a client of etcd.
+    /// The maximum number of holders that the client allows for its lock. With `None`, it behaves
+    /// like a client of etcd.
     pub(super) limit: Option<usize>,
     pub(super) held: Option<HeldLease>,
-    /// Its previous leases.
+    /// The client's previous leases.
     former: Vec<HeldLease>,
-    /// When it sent the request of the current step. The next step waits for the answer.
+    /// When the client sent the request of the current step. The next step waits for the reply.
     awaits: Option<Time>,
     /// Requests to send at once, besides the steps.
     urgent: Vec<NewRequest>,
-    /// What it knows about the queue, while it waits or holds the lock.
+    /// The client's position in the queue, while it waits or holds the lock.
     pub(super) position: Option<Position>,
-    /// Each position that it has got from a reply.
+    /// Each queue position that the client has got from a reply.
     pub(super) positions_read: Vec<(Bytes, Position)>,
-    /// How many more keys than its limit it reads of the queue. With fewer than usual, a short
-    /// queue has a back too.
+    /// How many keys beyond its limit the client reads from the queue. With fewer than usual, a
+    /// short queue has a back too.
     pub(super) waiters_read: u64,
     pub(super) watches: QueueWatches,
     keep_at: Time,
@@ -77,7 +78,7 @@ pub(super) struct Locker {
     let_go_at: Time,
     pub(super) asked: u64,
     beliefs: Vec<Belief>,
-    /// The lock that it holds, or held last.
+    /// The lock that the client holds, or held last.
     pub(super) won: Option<Won>,
 }
 
@@ -110,12 +111,12 @@ impl Locker {
         }
     }
 
-    /// Returns the times when it believed that it held a lock.
+    /// Returns the periods in which the client believed that it held a lock.
     pub(super) fn beliefs(&self) -> &[Belief] {
         &self.beliefs
     }
 
-    /// Returns all leases that it ever had.
+    /// Returns all leases that the client ever had.
     pub(super) fn leases(&self) -> impl Iterator<Item = &HeldLease> {
         self.former.iter().chain(&self.held)
     }
@@ -133,7 +134,8 @@ impl Locker {
     }
 
     pub(super) fn next_requests(&mut self, now: Time, machine: &mut Machine) -> Vec<NewRequest> {
-        // A step must not begin at the same time: `awaits` tells requests apart by their time.
+        // A step must not begin at the same time: `awaited_request_at` tells requests apart by
+        // their time.
         if !self.urgent.is_empty() {
             return std::mem::take(&mut self.urgent);
         }
@@ -219,8 +221,8 @@ impl Locker {
         self.next_at = now + until_next(&mut self.rng, self.pause);
     }
 
-    /// Its key in the queue was deleted or replaced, or lost its lease. It revokes the lease, or
-    /// dies first. Then the lease expires.
+    /// Handles a key in the queue that was deleted or replaced, or lost its lease. The client
+    /// revokes the lease, or dies first. Then the lease expires.
     fn lose_key(&mut self, now: Time, machine: &mut Machine) {
         if self.rng.bool() {
             let lease = self.lease();
@@ -231,7 +233,7 @@ impl Locker {
         self.lose(now, machine);
     }
 
-    /// A watch reports something about the queue.
+    /// Handles a message from a watch on the lock's queue.
     pub(super) fn on_watch_message(
         &mut self,
         now: Time,
@@ -245,7 +247,7 @@ impl Locker {
         }
     }
 
-    /// It has entered the queue or read it, and follows the queue from there.
+    /// Starts to watch the queue from the position that the client has just entered or read.
     fn follow(&mut self, position: Position, now: Time, machine: &mut Machine) {
         self.watches.start(now, &position, machine);
         self.positions_read
@@ -254,7 +256,7 @@ impl Locker {
         self.decide(now, machine);
     }
 
-    /// Does what the recipe decides after an answer.
+    /// Acts on the current position in the queue: acquires the lock, keeps waiting, or gives up.
     fn decide(&mut self, now: Time, machine: &mut Machine) {
         let (Some(held), Some(position)) = (&self.held, &self.position) else {
             return;
@@ -294,7 +296,7 @@ impl Locker {
         }
     }
 
-    /// Its request to enter the queue has ended.
+    /// Handles the outcome of the request to enter the queue.
     fn entered(&mut self, end: &End, now: Time, machine: &mut Machine) {
         let entered = match command(end) {
             Some(CommandReply::Transaction(reply)) => self.entry().entered(reply),
@@ -307,12 +309,13 @@ impl Locker {
                 self.follow(position, now, machine);
             }
             Some(Entered::Taken { .. } | Entered::OtherLimit { .. }) => {}
-            // Without an answer, it may still enter the queue later. So it needs another lease.
+            // Without a reply, the client may still enter the queue later. So it needs another
+            // lease.
             Some(Entered::Found { .. }) | None => self.lose(now, machine),
         }
     }
 
-    /// A request that it made at `asked` has ended.
+    /// Handles the outcome of a request that the client sent at `sent_at`.
     pub(super) fn ended(
         &mut self,
         ask: &Ask,
@@ -329,7 +332,8 @@ impl Locker {
             return self.kept(*lease, asked, end, now, machine);
         }
 
-        // After it lost a lease, it starts again. Answers to older requests do not matter then.
+        // After the client has lost a lease, it starts again. Replies to older requests do not
+        // matter then.
         if self.awaits.take_if(|awaited| *awaited == asked).is_none() {
             return;
         }
@@ -344,12 +348,12 @@ impl Locker {
                         self.held = Some(held);
                         self.stage = Stage::Leased;
                     } else {
-                        // The answer came so late that the lease may have expired.
+                        // The reply came so late that the lease may have expired.
                         self.former.push(held);
                     }
                 }
             }
-            // The answer to a guarded transaction says nothing about the queue.
+            // The reply to a guarded transaction says nothing about the queue.
             Ask::Write(Operation::Transaction(_)) if self.stage == Stage::Leased => {
                 self.entered(end, now, machine);
             }
@@ -378,7 +382,7 @@ impl Locker {
                 _,
             )) => match command(end) {
                 Some(CommandReply::Deleted(_)) if self.held.is_some() => self.stage = Stage::Leased,
-                // After a refusal, as during an alarm, the key keeps its token. Without an answer,
+                // After a rejection, as during an alarm, the key keeps its token. Without a reply,
                 // it may be deleted later, even if it is in the queue again by then.
                 _ => self.lose(now, machine),
             },
@@ -404,12 +408,12 @@ impl Locker {
                 }
             }
             _ if ended => self.lose(now, machine),
-            // Soon, because the lease must not expire before.
+            // Retry soon, before the lease expires.
             _ => self.keep_at = now + held.ttl / 10,
         }
     }
 
-    /// Returns the id of its lease, or 0.
+    /// Returns the id of the client's lease, or 0.
     pub(super) fn lease(&self) -> u64 {
         self.held.as_ref().map_or(0, |held| held.lease)
     }

@@ -84,7 +84,7 @@ pub(crate) struct Kv {
     /// Whether a node may lack history that nobody has compacted.
     may_lack_history: bool,
     clocks: Clocks,
-    /// For each node.
+    /// The service of each node.
     servers: Vec<Server>,
     seen: Seen,
     /// The client of each connection.
@@ -109,7 +109,8 @@ impl Kv {
                 long_ttl_ms: long_ttl_ms(setup),
                 ..Settings::default()
             },
-            // Otherwise, the members that have it may be out of reach for too long.
+            // With several nodes, the members that have the history may be out of reach for too
+            // long.
             may_lack_history: setup.hosts() > 1 || setup.may_lose_history(),
             clocks: Clocks::new(setup.hosts()),
             servers: (0..setup.hosts())
@@ -124,7 +125,7 @@ impl Kv {
         }
     }
 
-    /// Passes an event to a client, then carries out what it wants.
+    /// Passes an event to a client, then carries out the outputs of its request machine.
     fn drive(
         &mut self,
         number: usize,

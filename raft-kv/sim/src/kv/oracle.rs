@@ -1,5 +1,5 @@
-//! The expected history. It executes the applied commands with the model of the store, not with the
-//! store itself. All answers are compared with it.
+//! The oracle, which computes the expected history. It executes the applied commands with the model
+//! of the store, not with the store itself. All replies are compared with it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -43,7 +43,8 @@ pub(super) struct Oracle {
     oldest: Vec<Revision>,
     /// The number of revisions in the replicated state.
     replicated: u64,
-    /// Whether a node may lack older revisions than these although nobody has compacted them.
+    /// Whether a node may lack revisions that have left the replicated state, although nobody has
+    /// compacted them.
     may_lack: bool,
     /// When the first node applied each entry.
     whens: Vec<Time>,
@@ -333,7 +334,8 @@ impl Oracle {
         }
     }
 
-    /// Checks the answer that a revision is compacted. It has to be true at some time before `by`.
+    /// Checks an error that says that a revision is compacted. The error has to be true at some
+    /// time before `by`.
     pub(super) fn is_compacted(
         &self,
         revision: Revision,
@@ -464,7 +466,7 @@ struct Session {
     refused: Option<(u64, u64)>,
 }
 
-/// The open sessions.
+/// The model of the open sessions, which decides whether a command is a duplicate.
 #[derive(Default)]
 pub(super) struct Retries(BTreeMap<SessionId, Session>);
 

@@ -46,7 +46,8 @@ impl Plain {
         self.next_at
     }
 
-    /// Returns the next requests. It sends as many at once as it may, so that many are concurrent.
+    /// Returns the next requests. The client sends as many at once as it may, so that many are
+    /// concurrent.
     pub(super) fn next_requests(&mut self, now: Time, open: usize, rng: &mut Rng) -> Vec<Ask> {
         if now < self.next_at {
             return Vec::new();
@@ -55,7 +56,7 @@ impl Plain {
         (open..self.open_max).map(|_| self.draw(rng)).collect()
     }
 
-    /// Remembers the values in an answer.
+    /// Remembers the values in a reply.
     pub(super) fn ended(&mut self, end: &End) {
         if let End::Replied {
             reply: Reply::App(KvReply::Query(reply)),

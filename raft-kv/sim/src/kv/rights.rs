@@ -1,5 +1,6 @@
-//! Users with limited rights, and an admin who changes the rights. The model decides key by key
-//! what a user may do. It shares only the document and [`KeyRange::contains`] with the store.
+//! Users with limited permissions, and an admin who changes the permissions. The model decides key
+//! by key what a user may do. It shares only the document and [`KeyRange::contains`] with the
+//! store.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -26,8 +27,8 @@ const KEYS: [&str; 20] = [
     "l", "many", "many0", "many1", "many2", "many3", "many3\0", "manyz", "z",
 ];
 
-/// Returns whether the users of a run have names and rights. Those who hold locks are admins,
-/// because their checks need every answer. The first of them changes the rights.
+/// Returns whether the users of a run have names and permissions. The clients that hold locks are
+/// admins, because their checks need every reply. The first of them changes the permissions.
 pub(super) fn has_users(setup: &Setup) -> bool {
     let mut rng = stream(setup.seed, Purpose::Coordination, 1 << 17);
     setup.coordination.lockers > 0 && rng.bool()
@@ -48,7 +49,8 @@ fn name(setup: &Setup, client: usize) -> Bytes {
     }
 }
 
-/// Returns who a client is. Every second user proves that with a token, whose text is its name.
+/// Returns the identity of a client. Every second user authenticates with a token, whose text is
+/// its name.
 pub(super) fn caller(setup: &Setup, client: usize) -> Caller {
     let user = name(setup, client);
     let has_token = !user.is_empty() && user != ADMIN && client % 2 == 1;
@@ -60,7 +62,7 @@ pub(super) fn caller(setup: &Setup, client: usize) -> Caller {
     }
 }
 
-/// Changes the rights of all users from time to time.
+/// An admin that changes the permissions of all users from time to time.
 pub(super) struct Governor {
     rng: Rng,
     users: Vec<String>,
@@ -69,7 +71,7 @@ pub(super) struct Governor {
 }
 
 impl Governor {
-    /// Returns the governor of a run, if this client is it.
+    /// Creates the admin of a run, if this client has that role.
     pub(super) fn of(setup: &Setup, client: usize) -> Option<Self> {
         if !has_users(setup) || client != first_locker(setup) {
             return None;
@@ -89,7 +91,7 @@ impl Governor {
         self.next_at
     }
 
-    /// Returns its next request, if it is time for one.
+    /// Returns the admin's next request, if it is time for one.
     pub(super) fn next_request(&mut self, now: Time) -> Option<Ask> {
         if now < self.next_at {
             return None;
@@ -101,7 +103,7 @@ impl Governor {
         Some(Ask::Write(Operation::SetAccess(set)))
     }
 
-    /// A request has ended. The answer may contain the version of the document.
+    /// Takes the version of the access document from a reply, if the reply has one.
     pub(super) fn ended(&mut self, end: &End) {
         if let End::Replied {
             reply: Reply::Command(reply),
@@ -145,7 +147,7 @@ impl Governor {
             .collect();
 
         Access {
-            // Usually closed, because open access refuses hardly anything.
+            // Authentication is usually enabled, because hardly anything is rejected without it.
             closed: self.rng.u8(0..4) > 0,
             users,
             roles: [("all".to_owned(), all)].into(),
@@ -154,7 +156,7 @@ impl Governor {
     }
 }
 
-/// It never expires, because that would depend on the real clock.
+/// Creates a user's token. It never expires, because that would depend on the real clock.
 fn token(user: &str) -> AccessToken {
     AccessToken {
         hash: TokenHash::of(user),
@@ -205,7 +207,7 @@ fn may(access: &Access, user: &[u8], key: &[u8], right: fn(Rights) -> bool) -> b
 
 fn may_all(access: &Access, user: &[u8], keys: &KeyRange, right: fn(Rights) -> bool) -> bool {
     let within = KEYS.iter().filter(|key| keys.contains(key.as_bytes()));
-    // Not by comparing ranges as the store does, because that is what this checks.
+    // Check key by key, because the store's comparison of ranges is what is under test.
     within
         .into_iter()
         .all(|key| may(access, user, key.as_bytes(), right))
@@ -237,7 +239,7 @@ fn allows_conditions(access: &Access, user: &[u8], conditions: &[Condition]) -> 
 fn allows_step(access: &Access, user: &[u8], step: &Step) -> bool {
     match step {
         Step::Put(put) => {
-            // To keep something shows whether the key exists.
+            // Keeping the value or the lease reveals whether the key exists.
             let reads = put.want_previous || put.keep_value || put.keep_lease;
             may(access, user, &put.key, Rights::write)
                 && (!reads || may(access, user, &put.key, Rights::read))
@@ -259,10 +261,10 @@ fn allows_step(access: &Access, user: &[u8], step: &Step) -> bool {
     }
 }
 
-/// The keys in an answer or in the message of a watch.
+/// The keys that a reply or a watch message has disclosed to a user.
 pub(super) struct Shown {
     caller: Caller,
-    /// The last entry in the state that has answered.
+    /// The last entry in the state that served the request.
     pub(super) applied: u64,
     keys: Vec<Bytes>,
 }
@@ -284,7 +286,7 @@ impl Shown {
     }
 
     /// Checks that the token was valid, and that the user could read every key (I21). `access` is
-    /// the document in the state that has answered.
+    /// the document in the state that served the request.
     pub(super) fn check(&self, access: &Access) -> Result<(), Violation> {
         let user = &self.caller.user;
         let name = String::from_utf8_lossy(user);

@@ -40,7 +40,7 @@ pub(super) type SimService = KvService<observed::Observed<Sessions<Store>>>;
 pub(super) struct Seen {
     pub(super) marks: Marks,
     pub(super) shown: Vec<Shown>,
-    /// The callers whose token a node has refused, each with the last entry in that node's state.
+    /// The callers whose token a node has rejected, each with the last entry in that node's state.
     pub(super) unauthenticated: Vec<(Caller, u64)>,
 }
 
@@ -51,9 +51,9 @@ pub(super) struct Server {
     service: SimService,
     scheduler: Scheduler,
     driver: ManualDriver,
-    /// Each with the mark for the reads that it answers.
+    /// The queued background jobs, each with the coverage mark for the reads that it serves.
     jobs: VecDeque<(BackgroundJob, Mark)>,
-    /// What connections know of the last round.
+    /// The rules and the node's state that the last round has published to the connections.
     published: Option<(KvRules, Observed)>,
     members: Option<MemberAddresses>,
     connections: BTreeMap<LinkId, Connection>,
@@ -267,7 +267,8 @@ impl Server {
         self.flush(seen, sim);
     }
 
-    /// Schedules the jobs that the service has just spawned. `path` is how they answer reads.
+    /// Schedules the jobs that the service has just spawned. `path` is the coverage mark for the
+    /// reads that they serve.
     fn start_jobs(&mut self, path: Mark, sim: &mut Sim<'_, Kv>) {
         for job in self.driver.take_jobs() {
             self.jobs.push_back((job, path));
@@ -286,7 +287,7 @@ impl Server {
         self.send_responses(Mark::ReadInLoop, seen, sim);
     }
 
-    /// `path` is how the reads among them were answered.
+    /// Sends the queued responses. `path` is the coverage mark for the reads among them.
     fn send_responses(&mut self, path: Mark, seen: &mut Seen, sim: &mut Sim<'_, Kv>) {
         for (&link, connection) in &mut self.connections {
             while let Ok(outgoing) = connection.channel.responses.try_recv() {
@@ -350,7 +351,7 @@ impl Seen {
         if matches!(reply, KvReply::Query(_)) {
             self.marks.hit(path);
         }
-        // Without users, access stays open.
+        // Without users, authentication stays disabled.
         if !caller.user.is_empty() {
             self.shown
                 .push(Shown::new(caller, response.header.applied, reply));
@@ -381,7 +382,7 @@ fn context<'a>(
     replica: &'a mut AppReplica<Kv>,
     scheduler: &'a Scheduler,
 ) -> Context<'a, SimService> {
-    // It never passes, because the clock does not move within a round.
+    // The deadline never passes, because the clock does not move within a round.
     let deadline = scheduler.now() + Duration::from_millis(1);
     Context::new(replica, scheduler, deadline)
 }

@@ -11,7 +11,7 @@ use super::watch_checker::key;
 use crate::coverage::{Mark, Marks};
 use crate::invariants::Violation;
 
-/// At how many revisions all keys are read. The changes are compared at every one.
+/// The number of revisions at which all keys are read. The changes are compared at every revision.
 const READS: u64 = 20;
 
 pub(super) fn check(

@@ -17,7 +17,7 @@ use crate::event_queue::Time;
 use crate::random::until_next;
 use crate::setup::Setup;
 
-/// The keys that it uses. Other clients use the last two as well.
+/// The keys that this client uses. Other clients use the last two as well.
 const KEYS: [&str; 6] = ["many0", "many1", "many2", "many3", "key0", "key1"];
 
 /// The first number for steps of nested transactions. Each step writes a different value.
@@ -27,9 +27,10 @@ const NESTED_FROM: usize = 10;
 pub(super) struct Transactor {
     number: usize,
     has_large_values: bool,
-    /// Only without users. Otherwise, it could lose the right to disarm them.
+    /// Whether the client raises alarms. It does so only without users, because it could lose the
+    /// permission to disarm them.
     sets_alarms: bool,
-    /// The alarm that has refused a command, and that it disarms next.
+    /// The alarm that has rejected a command, and that the client disarms next.
     alarm: Option<AlarmKind>,
     rng: Rng,
     open_max: usize,
@@ -74,7 +75,7 @@ impl Transactor {
         (open..self.open_max).map(|_| self.draw()).collect()
     }
 
-    /// Remembers the key-values in an answer.
+    /// Remembers the key-values in a reply.
     pub(super) fn ended(&mut self, end: &End) {
         let End::Replied { header, reply } = end else {
             return;
@@ -101,7 +102,7 @@ impl Transactor {
         match self.rng.u8(0..22) {
             0..=9 => Ask::Write(Operation::Transaction(self.transaction())),
             10..=13 if newest > 0 => {
-                // Not too old, because most of those would be compacted.
+                // Choose a recent revision, because most old ones would be compacted.
                 let revision = newest - self.rng.u64(0..newest.min(self.depth * 3 / 2));
                 self.read(revision)
             }
@@ -126,7 +127,7 @@ impl Transactor {
                 read: Read::Transaction(self.read_transaction()),
                 stale: false,
             },
-            // Rarely, because an alarm stops the writes of all clients.
+            // Raise alarms rarely, because an alarm stops the writes of all clients.
             19 if self.sets_alarms && self.rng.u8(0..12) == 0 => {
                 let kind = [AlarmKind::NoSpace, AlarmKind::Corrupt][self.rng.usize(0..2)];
                 set_alarm(kind, true)
@@ -141,7 +142,7 @@ impl Transactor {
     }
 
     fn value(&mut self, part: usize) -> Bytes {
-        // Only a few, because the size of a command is limited.
+        // Only a few values are large, because the size of a command is limited.
         let is_large = self.has_large_values && part < 2 && self.asked.is_multiple_of(2);
         super::plain::padded(format!("{}.{}.{part}", self.number, self.asked), is_large)
     }
@@ -223,7 +224,7 @@ impl Transactor {
             1 => Condition::mod_revision(key, kv.mod_revision),
             2 => Condition::value(key, kv.value),
             which => {
-                // Near the real number, so that each relation holds sometimes.
+                // Choose a number near the real one, so that each relation holds sometimes.
                 let near = |rng: &mut Rng, number: u64| (number + rng.u64(0..3)).saturating_sub(1);
                 let field = match which {
                     3 => Field::Value(kv.value),
@@ -251,7 +252,8 @@ impl Transactor {
                 ..self.condition()
             }),
             1 | 2 => {
-                // Recent, so that it often holds, or so old that the store may not know.
+                // The revision is recent, so that the condition often holds, or so old that the
+                // store may not know.
                 let age_max = if self.rng.bool() { 3 } else { 60 };
                 let revision = self.newest.saturating_sub(self.rng.u64(0..age_max));
                 conditions.push(Condition::unchanged_since(self.range(), revision.max(1)));
@@ -278,8 +280,9 @@ impl Transactor {
             .map(|condition| condition.keys.start().clone());
         self.add_range_condition(&mut conditions);
 
-        let then = (0..self.rng.usize(1..=4)).map(|part| self.step(part, about.as_ref()));
-        let then = then.collect();
+        let then = (0..self.rng.usize(1..=4))
+            .map(|part| self.step(part, about.as_ref()))
+            .collect();
         let otherwise = (4..4 + self.rng.usize(0..=2)).map(|part| self.step(part, None));
 
         Transaction {

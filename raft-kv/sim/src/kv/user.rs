@@ -1,4 +1,4 @@
-//! The users of the simulated clients. They generate requests and handle the answers.
+//! The users of the simulated clients. They generate requests and handle the replies.
 
 use std::time::Duration;
 
@@ -61,8 +61,8 @@ impl User {
         }
     }
 
-    /// Returns its next requests. Clients that use single keys share `rng`. The others have their
-    /// own.
+    /// Returns the user's next requests. Clients that use single keys share `rng`. The others have
+    /// their own.
     pub(super) fn next_requests(
         &mut self,
         now: Time,
@@ -80,7 +80,8 @@ impl User {
         asks.into_iter().map(NewRequest::of).collect()
     }
 
-    /// Returns when it wants to do something next. While it rests, most users have nothing to do.
+    /// Returns when the user acts next. While the clients are paused, most users have nothing to
+    /// do.
     pub(super) fn next_at(&self, resting: bool) -> Option<Time> {
         let next = match self {
             Self::Watcher(user) => return Some(user.next_at(resting)),
@@ -91,8 +92,8 @@ impl User {
         (!resting).then_some(next)
     }
 
-    /// Returns the settings of its request machine. Watches leave silent nodes sooner than by
-    /// default.
+    /// Returns the settings of the user's request machine. Watches leave silent nodes sooner than
+    /// by default.
     pub(super) fn config(&self) -> Config {
         let mut config = Config::default();
         if let Self::Watcher(user) = self {
@@ -104,7 +105,7 @@ impl User {
         config
     }
 
-    /// Returns its watches, with everything that they received.
+    /// Returns the user's watches, with everything that they received.
     pub(super) fn streams(&self) -> &[Stream] {
         match self {
             Self::Locker(user) => user.watches.streams(),
@@ -113,7 +114,7 @@ impl User {
         }
     }
 
-    /// The machine asks a node for a watch.
+    /// Records that the request machine has sent a watch request to a node.
     pub(super) fn sent(&mut self, now: Time, key: WatchKey, address: &str) {
         match self {
             Self::Locker(user) => user.watches.sent(now, key, address),
@@ -122,7 +123,7 @@ impl User {
         }
     }
 
-    /// The machine reports something about a watch.
+    /// Handles a watch message from the request machine.
     pub(super) fn on_watch_message(
         &mut self,
         now: Time,
@@ -137,7 +138,7 @@ impl User {
         }
     }
 
-    /// A request that it made at `asked` has ended.
+    /// Handles the outcome of a request that the user sent at `sent_at`.
     pub(super) fn ended(
         &mut self,
         ask: &Ask,

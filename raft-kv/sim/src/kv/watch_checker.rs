@@ -17,15 +17,18 @@ use crate::invariants::{Violation, hold};
 
 const NAME: &str = "I17 a watcher receives every change once and in order";
 
-/// Returns whether a node has refused the token of a caller, which ends its watches. Checks each
-/// refusal against the access document in the state of that node.
+/// Returns whether a node has rejected the token of a caller, which ends its watches. Checks each
+/// rejection against the access document in the state of that node.
 pub(super) fn was_revoked(
     caller: &Caller,
     refusals: &[(Caller, u64)],
     oracle: &Oracle,
 ) -> Result<bool, Violation> {
     let mut was_revoked = false;
-    for (_, applied) in refusals.iter().filter(|(it, _)| it.user == caller.user) {
+    for (_, applied) in refusals
+        .iter()
+        .filter(|(other, _)| other.user == caller.user)
+    {
         let is_valid = is_proven(oracle.access(*applied), caller);
         hold(!is_valid, "I17 only a revoked token is refused", || {
             format!("{caller:?} was refused after entry {applied}")
@@ -96,11 +99,11 @@ pub(super) fn judge(
 struct WatchChecker<'a> {
     stream: &'a Stream,
     oracle: &'a Oracle,
-    /// Whether a node has rightly refused the token of the client.
+    /// Whether a node has rightly rejected the token of the client.
     was_revoked: bool,
     /// The first revision that was not completely received.
     next: Revision,
-    /// The received changes of that revision.
+    /// The events received so far of the incomplete revision.
     part: Vec<Event>,
     ended: bool,
 }
@@ -139,7 +142,7 @@ impl WatchChecker<'_> {
             WatchMessage::Ended(failure) => {
                 self.ended = true;
 
-                // The user has lost the right to read these keys, or its token.
+                // The user has lost the permission to read these keys, or its token.
                 let is_denied = match failure.cause {
                     Cause::Refused(RequestError::App(KvError::Forbidden(_))) => true,
                     Cause::Refused(RequestError::Unauthenticated) => self.was_revoked,

@@ -20,7 +20,7 @@ pub(super) struct Stream {
     pub(super) messages: Vec<(Time, WatchMessage)>,
     /// Whether the client ended the watch.
     pub(super) stopped: bool,
-    /// The times and nodes of its requests.
+    /// When and to which node each request for this watch was sent.
     pub(super) at: Vec<(Time, String)>,
     /// How many times the watch exceeded its limit and had to pause.
     pub(super) rested: u64,
@@ -73,10 +73,12 @@ impl Watcher {
         &self.streams
     }
 
-    /// Returns when it wants to do something next.
+    /// Returns when the watcher acts next.
     pub(super) fn next_at(&self, resting: bool) -> Time {
-        let take = self.to_take.front();
-        let take = take.map(|(at, ..)| if resting { Time::ZERO } else { *at });
+        let take = self
+            .to_take
+            .front()
+            .map(|(at, ..)| if resting { Time::ZERO } else { *at });
         let own = (!resting).then_some(self.next_at);
         take.into_iter().chain(own).min().unwrap_or(Time::MAX)
     }
@@ -98,7 +100,7 @@ impl Watcher {
         }
         self.next_at = now + until_next(&mut self.rng, self.pause);
 
-        // Ends a watch now and then, even if there is room for more.
+        // Ends a watch now and then, even if there is capacity for more.
         if self.open.len() >= self.open_max || self.rng.u8(0..8) == 0 {
             let which = self.rng.usize(0..self.open.len().max(1));
             if let Some((&key, &number)) = self.open.iter().nth(which) {
@@ -124,14 +126,14 @@ impl Watcher {
         }
     }
 
-    /// The request machine asks a node for a watch.
+    /// Records that the request machine has sent a watch request to a node.
     pub(super) fn sent(&mut self, now: Time, key: WatchKey, address: &str) {
         if let Some(&number) = self.open.get(&key) {
             self.streams[number].at.push((now, address.to_owned()));
         }
     }
 
-    /// A watch has received something.
+    /// Records a message that a watch has received.
     pub(super) fn on_watch_message(&mut self, now: Time, key: WatchKey, message: WatchMessage) {
         let Some(&number) = self.open.get(&key) else {
             return;

@@ -1,12 +1,12 @@
-//! A set of small numbers, for what a search has placed so far. Such a set is nearly full up to
-//! some number and nearly empty above, so only the part between takes space.
+//! A set of small numbers, for the operations that a search has linearized so far. Such a set is
+//! nearly full up to some number and nearly empty above, so only the part between takes space.
 
-/// Equal sets have equal representations, so they can be compared and hashed.
+/// A bit set. Equal sets have equal representations, so they can be compared and hashed.
 #[derive(Clone, PartialEq, Eq, Hash, Default, Debug)]
 pub(super) struct Bits {
     /// The number of words at the beginning that are all ones. They are not stored.
     full: usize,
-    /// The words after them. The last one is not zero.
+    /// The words after the full ones. The last one is not zero.
     words: Vec<u64>,
 }
 
@@ -98,7 +98,7 @@ mod tests {
 
         #[test]
         #[ignore = "slow; use cargo xtask test"]
-        fn it_is_a_set(steps in prop::collection::vec((0..300_usize, 0..4_u8), 0..900), dense in 0..300_usize) {
+        fn insert_and_remove_behave_like_a_btree_set(steps in prop::collection::vec((0..300_usize, 0..4_u8), 0..900), dense in 0..300_usize) {
             let mut set: BTreeSet<usize> = (0..dense).collect();
             let mut ours = bits(&set);
 
@@ -118,7 +118,7 @@ mod tests {
         }
 
         #[test]
-        fn subsets_are_told(
+        fn is_subset_agrees_with_a_btree_set(
             one in prop::collection::btree_set(0..200_usize, 0..200),
             without in prop::collection::btree_set(0..200_usize, 0..12),
         ) {

@@ -1,4 +1,4 @@
-//! The requests of the clients and their answers, with times.
+//! The requests of the clients and their responses, with times.
 
 use std::collections::BTreeMap;
 
@@ -17,27 +17,27 @@ pub struct Operation<I, O> {
     pub input: I,
     /// The time of the request.
     pub invoked: u64,
-    /// The answer, if there is one.
+    /// The response, if there is one.
     pub outcome: Outcome<O>,
 }
 
 /// The outcome of an operation.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Outcome<O> {
-    /// The client got an answer.
+    /// The client got a response.
     Returned {
-        /// The answer.
+        /// The response.
         output: O,
-        /// The time of the answer.
+        /// The time of the response.
         at: u64,
     },
-    /// The client got no answer. The operation may take effect at any time after the request, or
+    /// The client got no response. The operation may take effect at any time after the request, or
     /// never.
     Unknown,
 }
 
 impl<I, O> Operation<I, O> {
-    /// Returns the answer, if there is one.
+    /// Returns the response, if there is one.
     #[must_use]
     pub fn output(&self) -> Option<&O> {
         match &self.outcome {
@@ -46,7 +46,7 @@ impl<I, O> Operation<I, O> {
         }
     }
 
-    /// Returns the time of the answer, if there is one.
+    /// Returns the time of the response, if there is one.
     #[must_use]
     pub fn returned(&self) -> Option<u64> {
         match self.outcome {
@@ -59,7 +59,7 @@ impl<I, O> Operation<I, O> {
 /// The operations of a run.
 ///
 /// All times are from one clock, for example virtual nanoseconds or event numbers. Event numbers
-/// find more violations, because an answer and a request at the same time count as overlapping.
+/// find more violations, because a response and a request at the same time count as overlapping.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct History<I, O> {
     operations: BTreeMap<OperationId, Operation<I, O>>,
@@ -100,15 +100,17 @@ impl<I, O> History<I, O> {
         id
     }
 
-    /// Records an answer.
+    /// Records a response.
     ///
     /// # Panics
     ///
-    /// Panics if the operation already has an answer, was removed by [`Self::never_applied`], or
+    /// Panics if the operation already has a response, was removed by [`Self::never_applied`], or
     /// started after `at`.
     pub fn complete(&mut self, id: OperationId, output: O, at: u64) {
-        let operation = self.operations.get_mut(&id);
-        let operation = operation.unwrap_or_else(|| panic!("{id:?} is not in this history"));
+        let operation = self
+            .operations
+            .get_mut(&id)
+            .unwrap_or_else(|| panic!("{id:?} is not in this history"));
 
         assert!(
             operation.output().is_none() && operation.invoked <= at,
@@ -121,7 +123,7 @@ impl<I, O> History<I, O> {
     }
 
     /// Removes an operation that was certainly not applied, and never will be. Also call it for
-    /// reads without an answer.
+    /// reads without a response.
     pub fn never_applied(&mut self, id: OperationId) {
         self.operations.remove(&id);
     }

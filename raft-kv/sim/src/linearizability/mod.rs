@@ -1,10 +1,10 @@
-//! Checks whether a history is linearizable: whether its answers are those of a single machine that
-//! executes one operation at a time, each at some moment between its request and its answer
+//! Checks whether a history is linearizable: whether its responses are those of a single machine
+//! that executes one operation at a time, each at some moment between its request and its response
 //! (Herlihy and Wing 1990; Raft paper, section 8).
 //!
-//! A [`Model`] specifies this machine, and a [`History`] has the requests and answers of the
-//! clients. [`check`] searches for an order that explains all answers. An operation without an
-//! answer may take effect at any time after its request, or never.
+//! A [`Model`] specifies this machine, and a [`History`] has the requests and responses of the
+//! clients. [`check`] searches for an order that explains all responses. An operation without a
+//! response may take effect at any time after its request, or never.
 //!
 //! ```
 //! use raft_kv_sim::linearizability::{History, Model, Verdict, check};
@@ -35,7 +35,7 @@
 //! let write = history.invoke(1, Some(7), 10);
 //! let read = history.invoke(2, None, 12);
 //! history.complete(read, 7, 14);
-//! // The write was applied, although it has no answer: a client has read its value.
+//! // The write was applied, although it has no response: a client has read its value.
 //! assert!(check(&Register, &history, 1000).is_linearizable());
 //!
 //! // A later read cannot return the old value.
@@ -53,9 +53,9 @@
 //! takes exponential time, so it has a budget. If the budget is used up, the result is
 //! [`Verdict::Inconclusive`]. These rules keep it short:
 //!
-//! - The next operation has to start before the first answer that is not placed yet.
-//! - Unanswered operations are tried last, and only if they change the state. Of equal ones, the
-//!   earliest goes first.
+//! - The next operation has to start before the first response that is not placed yet.
+//! - Pending operations, which have no response, are tried last, and only if they change the state.
+//!   Of equal ones, the earliest goes first.
 //!
 //! # A known order
 //!
@@ -77,12 +77,12 @@ pub use order::check_order;
 pub use search::check;
 pub use verdict::{Line, Verdict, Violation};
 
-/// A sequential specification: what a correct system answers if it executes one operation at a
+/// A sequential specification: what a correct system replies if it executes one operation at a
 /// time.
 pub trait Model {
     /// A request.
     type Input: PartialEq + Debug;
-    /// An answer.
+    /// A response.
     type Output: Debug;
     /// The state between two operations.
     type State: Clone + Eq + Hash + Debug;
@@ -93,11 +93,11 @@ pub trait Model {
     /// Returns the state at the beginning of every history.
     fn initial(&self) -> Self::State;
 
-    /// Returns the states that `input` can lead to if the answer is `output`. There are none if
-    /// this answer is impossible in `state`.
+    /// Returns the states that `input` can lead to if the response is `output`. There are none if
+    /// this response is impossible in `state`.
     ///
-    /// If `output` is `None`, the answer is unknown. Then this returns the states for all possible
-    /// answers.
+    /// If `output` is `None`, the response is unknown. Then this returns the states for all
+    /// possible responses.
     fn step(
         &self,
         state: &Self::State,

@@ -6,9 +6,9 @@ use super::{Model, Operation};
 /// The number of operations that a violation shows before the wrong one.
 const SHOWN: usize = 12;
 
-/// Checks that this order explains every answer. Each operation must have the answer that the model
-/// gives at its position. No operation may come after one that started only when the first had
-/// ended.
+/// Checks that this order explains every response. Each operation must have the response that the
+/// model gives at its position. No operation may come after one that started only when the first
+/// had ended.
 ///
 /// If the check succeeds, the history is linearizable.
 ///
@@ -45,7 +45,7 @@ pub fn check_order<M: Model>(
         }
         asked_last = asked_last.max(operation.invoked);
 
-        // After an operation without an answer, several states can be possible.
+        // After an operation without a response, several states can be possible.
         let next: Vec<M::State> = states
             .iter()
             .flat_map(|state| model.step(state, &operation.input, operation.output()))

@@ -23,13 +23,13 @@ pub fn check<M: Model>(model: &M, history: &History<M::Input, M::Output>, budget
 /// An operation that may be next in the order.
 #[derive(Clone, Copy)]
 enum Choice {
-    /// An index into [`Search::answered`].
+    /// An index into [`Search::completed`].
     Answered(usize),
-    /// An index into [`Search::open`].
+    /// An index into [`Search::pending`].
     Open(usize),
 }
 
-/// An operation without an answer.
+/// An operation without a response.
 struct Open<'a, I, O> {
     operation: &'a Operation<I, O>,
     /// An earlier operation with the same input, which has to be placed first.
@@ -41,12 +41,12 @@ struct Frame<S> {
     /// The operation that led to this state.
     placed: Option<Choice>,
     state: S,
-    /// The time of the first answer that is not placed yet. An operation that started later cannot
-    /// be next.
+    /// The time of the first response that is not placed yet. An operation that started later
+    /// cannot be next.
     deadline: u64,
-    /// The answered operations that can be next. The last one is tried first.
+    /// The completed operations that can be next. The last one is tried first.
     answered: Vec<usize>,
-    /// The first operation without an answer that was not tried yet.
+    /// The first operation without a response that was not tried yet.
     open: usize,
     /// Further states that the last choice can lead to.
     next: Vec<(Choice, S)>,
@@ -62,16 +62,16 @@ struct Stuck<S> {
 
 struct Search<'a, M: Model> {
     model: &'a M,
-    /// Sorted by the time of the request.
+    /// The completed operations, sorted by the time of the request.
     answered: Vec<&'a Operation<M::Input, M::Output>>,
     open: Vec<Open<'a, M::Input, M::Output>>,
-    /// The answered operations that are placed, and their number.
+    /// The completed operations that are placed, and their number.
     placed: Bits,
     placed_count: usize,
-    /// The unanswered operations that are placed.
+    /// The pending operations that are placed.
     used: Bits,
-    /// The visited states. The key has the answered operations that were placed. The value has the
-    /// sets of unanswered ones.
+    /// The visited states. The key has the completed operations that were placed. The value has the
+    /// sets of pending ones.
     visited: HashMap<(Bits, M::State), Vec<Bits>>,
     stuck: Option<Stuck<M::State>>,
     steps: u64,
@@ -137,7 +137,7 @@ impl<'a, M: Model> Search<'a, M> {
 
     fn frame(&self, state: M::State, placed: Option<Choice>) -> Frame<M::State> {
         let (mut answered, deadline) = self.candidates();
-        // The last one is tried first. That is the one with the earliest answer.
+        // The last one is tried first. That is the one with the earliest response.
         answered.sort_by_key(|&at| {
             Reverse(self.answered.get(at).copied().and_then(Operation::returned))
         });
@@ -152,8 +152,8 @@ impl<'a, M: Model> Search<'a, M> {
         }
     }
 
-    /// Returns the answered operations that can be next, and the time of the first answer that is
-    /// not placed.
+    /// Returns the completed operations that can be next, and the time of the first response that
+    /// is not placed.
     fn candidates(&self) -> (Vec<usize>, u64) {
         let mut deadline = u64::MAX;
         let mut candidates = Vec::new();
@@ -192,14 +192,14 @@ impl<'a, M: Model> Search<'a, M> {
                 .model
                 .step(&frame.state, &operation.input, operation.output())
                 .into_iter()
-                // An unanswered operation that changes nothing does not help to explain an answer.
+                // A pending operation that changes nothing does not help to explain a response.
                 .filter(|state| matches!(choice, Choice::Answered(_)) || *state != frame.state);
             frame.next = states.map(|state| (choice, state)).collect();
             frame.next.reverse();
         }
     }
 
-    /// Chooses the next operation to try. Answered operations go first.
+    /// Chooses the next operation to try. Completed operations go first.
     fn choose(&self, frame: &mut Frame<M::State>) -> Option<Choice> {
         if let Some(at) = frame.answered.pop() {
             return Some(Choice::Answered(at));
@@ -208,7 +208,8 @@ impl<'a, M: Model> Search<'a, M> {
         loop {
             let at = frame.open;
             let open = self.open.get(at)?;
-            // They are sorted by their start, so none of the others can come next either.
+            // The pending operations are sorted by their start, so none of the others can come next
+            // either.
             if open.operation.invoked > frame.deadline {
                 return None;
             }
@@ -250,8 +251,8 @@ impl<'a, M: Model> Search<'a, M> {
 
     /// Records the current state, and returns whether it is new.
     ///
-    /// A state is not new if the search was there with the same answered operations and fewer
-    /// unanswered ones. Everything that is possible now was possible then.
+    /// A state is not new if the search was there with the same completed operations and fewer
+    /// pending ones. Everything that is possible now was possible then.
     fn is_new(&mut self, state: &M::State) -> bool {
         match self.visited.entry((self.placed.clone(), state.clone())) {
             Entry::Vacant(entry) => {
@@ -298,7 +299,7 @@ impl<'a, M: Model> Search<'a, M> {
             .flat_map(|stuck| &stuck.refused)
             .filter_map(|&at| line(Choice::Answered(at)))
             .collect();
-        // Show the earliest answer first, because it blocks all operations that started after it.
+        // Show the earliest response first, because it blocks all operations that started after it.
         refused.sort_by_key(|line| line.returned);
 
         let all = self.answered.len();

@@ -8,9 +8,9 @@ use super::{Model, Operation, OperationId};
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[must_use]
 pub enum Verdict {
-    /// An order explains every answer.
+    /// An order explains every response.
     Linearizable,
-    /// No order explains every answer.
+    /// No order explains every response.
     NotLinearizable(Box<Violation>),
     /// The budget was used up. This does not count as success.
     Inconclusive {
@@ -46,7 +46,7 @@ pub struct Violation {
     pub reason: String,
     /// The longest order that the search found.
     pub placed: Vec<Line>,
-    /// The operations that could be next. None of them fits. The one with the earliest answer is
+    /// The operations that could be next. None of them fits. The one with the earliest response is
     /// first.
     pub refused: Vec<Line>,
 }
@@ -58,11 +58,11 @@ pub struct Line {
     pub id: OperationId,
     /// The client that sent the request.
     pub client: u64,
-    /// The request and the answer.
+    /// The request and the response.
     pub text: String,
     /// The time of the request.
     pub invoked: u64,
-    /// The time of the answer, if there is one.
+    /// The time of the response, if there is one.
     pub returned: Option<u64>,
 }
 

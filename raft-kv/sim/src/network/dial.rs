@@ -1,4 +1,4 @@
-//! Opens connections, and gives up if there is no answer.
+//! Opens connections, and gives up if there is no response.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -62,7 +62,7 @@ impl<A: App> World<A> {
                 .schedule_in(delay, Event::DialArrived { link: id });
         }
 
-        // A real node starts a new attempt after this time, beside the one that gets no answer.
+        // A real node starts a new attempt after this time, beside the one that gets no response.
         let timeout = self
             .net_config()
             .backoff
@@ -114,7 +114,7 @@ impl<A: App> World<A> {
 
         let (_, to) = link.route(Side::Dialer);
         let Endpoint::Host(host) = to else { return };
-        // Nobody answers, so the dialer waits until its time limit.
+        // Nobody responds, so the dialer waits until its time limit.
         if !self.hosts[host].on || self.net.is_link_cut(link, Side::Acceptor) {
             return;
         }
@@ -144,7 +144,7 @@ impl<A: App> World<A> {
         let expected = link.expected;
         let role = link.role;
 
-        // The time limit came first.
+        // The attempt has already timed out.
         if !link.dialing {
             return Ok(());
         }

@@ -31,7 +31,7 @@ impl Channel {
         Self { to, bulk: false }
     }
 
-    /// The connection for appends and fetched blocks.
+    /// The connection for `AppendEntries` and fetched blocks.
     pub(crate) fn bulk(to: NodeId) -> Self {
         Self { to, bulk: true }
     }
@@ -126,7 +126,7 @@ pub(crate) struct Link {
     pub(crate) acceptor: End,
     pub(crate) to_acceptor: Pipe,
     pub(crate) to_dialer: Pipe,
-    /// Whether the dialer still waits for an answer.
+    /// Whether the dialer still waits for a response.
     pub(crate) dialing: bool,
     /// The node that the dialer expects to reach.
     pub(crate) expected: Option<NodeId>,

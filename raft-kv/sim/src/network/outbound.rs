@@ -1,4 +1,4 @@
-//! Messages from a node to other nodes, with what the network does to them.
+//! Sends messages between nodes, and loses, duplicates, delays or records some of them.
 
 use std::time::Duration;
 
@@ -66,7 +66,8 @@ impl<A: App> World<A> {
 
     /// Sends a frame to another node. It may be lost, duplicated or delayed.
     pub(crate) fn send_body(&mut self, host: usize, channel: Channel, frame: NodeFrame) {
-        // Always drawn, so that a fault that is switched off does not change the other numbers.
+        // The numbers are always drawn, so that a fault that is switched off does not change the
+        // other numbers.
         let net = &mut self.rngs.net;
         let lost = happens(net, self.loss);
         let twice = happens(net, self.duplicate);

@@ -144,7 +144,7 @@ impl<A: App> World<A> {
 
         let full = peer.pause;
         peer.pause = (full * 2).min(most);
-        // Random, so that the nodes do not retry in step.
+        // The delay is random, so that the nodes do not retry in step.
         let delay = between(&mut self.rngs.net, full / 2, full);
         self.events.schedule_in(
             delay,

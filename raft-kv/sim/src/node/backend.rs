@@ -1,5 +1,6 @@
-//! The state of a node, as faults and checks see it. The key-value store has history files and data
-//! files. A database has its own directory. Other state machines have only their snapshot.
+//! `SimBackend`: the access to a node's backend that faults and checks need. The key-value store
+//! has history files and data files. A database has its own directory. Other state machines have
+//! only their snapshot.
 
 use raft_core::Index;
 use raft_kv_files::data::{Catalog, DataFiles};
@@ -32,7 +33,7 @@ pub(crate) trait SimBackend: Backend {
         false
     }
 
-    /// Whether this is the success of such a job.
+    /// Whether this result says that a job has replaced the files of a database.
     fn has_installed_database(_: &Self::JobResult) -> bool {
         false
     }
@@ -77,7 +78,7 @@ impl<M: StateMachine> SimBackend for MemoryBackend<Observed<M>> {
 impl SimBackend for DatabaseBackend {
     type Files = DatabaseFiles<SimDisk>;
 
-    /// Another thread applies the entries.
+    /// Returns nothing, because another thread applies the entries.
     fn take_fresh(&mut self) -> Vec<AppliedEntry> {
         Vec::new()
     }

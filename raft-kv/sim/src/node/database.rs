@@ -1,7 +1,7 @@
 //! The database of a node: the faults that aim at it, and the checks that look into it.
 //!
-//! A node replaces a database that is damaged or behind, which would hide most mistakes. So I28
-//! demands that this is never necessary, unless a fault has damaged the disk.
+//! A node replaces a database that is corrupt or behind, which would hide most mistakes. So I28
+//! demands that this is never necessary, unless a fault has corrupted the disk.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -30,7 +30,7 @@ pub(crate) fn is_of_database(file: &Path) -> bool {
     file.starts_with(dir().join(DATABASE_DIR))
 }
 
-/// Returns whether a file is being fetched to replace that database.
+/// Returns whether a file is being fetched to replace the database in use.
 fn is_staged(file: &Path) -> bool {
     file.starts_with(dir().join(DATABASE_DIR).with_extension("staged"))
 }
@@ -40,7 +40,7 @@ pub(crate) fn is_injected(why: &str) -> bool {
     lost_power(why) || why.contains("simulated I/O error")
 }
 
-/// Lets a check of the files run at full speed.
+/// Lets a scrub run at full speed.
 struct Unpaced;
 
 impl Progress for Unpaced {
@@ -52,8 +52,8 @@ impl Progress for Unpaced {
 }
 
 impl<A: App> World<A> {
-    /// A thread is about to replace the files of the database. That takes about a dozen operations,
-    /// which random faults would seldom hit.
+    /// May aim a fault at a thread that is about to replace the files of the database. The
+    /// replacement takes about a dozen operations, which random faults would seldom hit.
     pub(crate) fn disturb_replacement(&mut self, host: usize) {
         self.hit(Mark::DatabaseFetched);
 
@@ -106,7 +106,7 @@ impl<A: App> World<A> {
             format!("node {node} has installed {installed:?}, and a power cut leaves {durable:?}")
         })?;
 
-        // Any intact database is better than a damaged one.
+        // Any intact database is better than a corrupt one.
         let passed = process.replica.view().applied;
         let is_recent = matches!(installed, Some(Ok(index)) if index >= passed);
         hold(is_recent || machine.damaged, REPLACES_SAFELY, || {
@@ -131,14 +131,14 @@ impl<A: App> World<A> {
         })
     }
 
-    /// A node starts with this snapshot (I28).
+    /// Checks that the database of a starting node is not behind its snapshot (I28).
     pub(crate) fn check_database_at_start(&mut self, host: usize, snapshot: LogId) -> Checked {
         let machine = &self.hosts[host];
         let Some(applied) = A::applied_on_disk(&machine.disk) else {
             return Ok(());
         };
 
-        let has_state = applied.as_ref().is_ok_and(|it| *it >= snapshot.index);
+        let has_state = applied.as_ref().is_ok_and(|index| *index >= snapshot.index);
         if !has_state && machine.damaged {
             self.hit(Mark::DatabaseLostState);
             return Ok(());
@@ -167,7 +167,7 @@ impl<A: App> World<A> {
         Ok(())
     }
 
-    /// Lets a running node scan its database. Returns whether that is damaged or behind.
+    /// Lets a running node scan its database. Returns whether the database is corrupt or behind.
     pub(crate) fn lacks_database(&self, host: usize) -> bool {
         let process = self.hosts[host].process.as_ref();
         let Some(process) = process.filter(|_| self.setup.has_database) else {

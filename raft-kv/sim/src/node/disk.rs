@@ -101,13 +101,13 @@ impl<A: App> World<A> {
         }
     }
 
-    /// Returns `None` if the process has ended.
+    /// Writes and syncs the batches. Returns `None` if the process has ended.
     fn write(&mut self, host: usize, units: &[OwnedBatch]) -> Option<Result<(), WriteError>> {
         let process = self.hosts[host].process.as_mut()?;
         Some(commit(&mut process.log, units))
     }
 
-    /// Writes up to `job` are durable.
+    /// Reports and checks that the writes up to `job` are durable.
     fn writes_durable(&mut self, host: usize, member: MemberId, job: u64) -> Checked {
         let epoch = self.hosts[host].epoch;
         let Some(process) = &mut self.hosts[host].process else {
@@ -151,14 +151,14 @@ impl<A: App> World<A> {
         Ok(())
     }
 
-    /// The disk is full, so these writes wait.
+    /// Queues these writes again until the full disk has space.
     fn wait_for_space(&mut self, host: usize, units: Vec<OwnedBatch>) {
         let epoch = self.hosts[host].epoch;
         let Some(process) = &mut self.hosts[host].process else {
             return;
         };
 
-        // In their old order, before everything that has been queued since.
+        // Put the writes back in their old order, before everything that has been queued since.
         for unit in units.into_iter().rev() {
             process.jobs.push_front(unit);
         }
@@ -259,7 +259,7 @@ impl<A: App> World<A> {
     }
 }
 
-/// Writes and syncs all of these at once.
+/// Writes all batches to the log with one sync.
 pub(crate) fn commit(log: &mut Log<SimDisk>, units: &[OwnedBatch]) -> Result<(), WriteError> {
     let mut batch = Batch::new();
     for unit in units {

@@ -59,20 +59,21 @@ pub(crate) struct Host<A: App> {
     /// Whether the machine has power.
     pub(crate) on: bool,
     pub(crate) process: Option<Process<A>>,
-    /// The number of processes that it has started. Events for an earlier process are ignored.
+    /// The number of processes that the machine has started. Events for an earlier process are
+    /// ignored.
     pub(crate) epoch: u64,
     pub(crate) paused: bool,
     /// The events that arrived while the process was suspended.
     pub(crate) deferred: Vec<Event>,
     /// The cluster version that the release supports. Changes take effect at the next start.
     pub(crate) version_max: u16,
-    /// Whether it was downgraded to the older release.
+    /// Whether the node was downgraded to the older release.
     pub(crate) downgraded: bool,
-    /// Whether it starts as a new member, and not as an initial member.
+    /// Whether the node starts as a new member, and not as an initial member.
     pub(crate) joins: bool,
-    /// Whether it is never started again, because its data was damaged or lost.
+    /// Whether the node is never started again, because its data was corrupted or lost.
     pub(crate) abandoned: bool,
-    /// Whether a fault has ever damaged its disk. Its history may have gaps then.
+    /// Whether a fault has ever corrupted the node's disk. Its history may have gaps then.
     pub(crate) damaged: bool,
     pub(crate) data: Data,
     /// Whether the last process closed its log.
@@ -81,11 +82,12 @@ pub(crate) struct Host<A: App> {
     pub(crate) has_garbage_after_log: bool,
     /// The member that the data directory belongs to.
     pub(crate) member: Option<MemberId>,
-    /// Whether its disk was wiped. Then it must be kept out until it is added as a new member.
+    /// Whether the node's disk was wiped. Then it must be kept out until it is added as a new
+    /// member.
     pub(crate) wiped: bool,
-    /// How many times as long disk operations take.
+    /// The factor by which disk operations are slowed down.
     pub(crate) slow: u32,
-    /// How long the process waits for a processor before each round, on average.
+    /// How long the process waits for a CPU before each round, on average.
     pub(crate) wakes_late: Duration,
     /// The disk hangs until this time.
     pub(crate) stalled_until: Time,
@@ -291,7 +293,7 @@ impl<A: App> World<A> {
         let is_loaded = self.restore_state(host, &log, &data, file, &mut backend)?
             && self.attach_files(host, &data, start.disk.as_ref(), &mut backend)?;
         if !is_loaded {
-            // Damage to values or to a database would go unnoticed at the next start.
+            // Corruption of values or of a database would go unnoticed at the next start.
             if self.setup.tuning.has_large_values || self.setup.has_database {
                 self.hosts[host].data = before;
             }
@@ -299,10 +301,11 @@ impl<A: App> World<A> {
         }
 
         self.follow_damaged_values(host, before, &data);
-        let replica = Replica::start(config, start, backend);
-        let replica = replica.map_err(|error| crate::invariants::Violation {
-            invariant: "a node starts after a crash",
-            what: format!("node {} does not start: {error}", host + 1),
+        let replica = Replica::start(config, start, backend).map_err(|error| {
+            crate::invariants::Violation {
+                invariant: "a node starts after a crash",
+                what: format!("node {} does not start: {error}", host + 1),
+            }
         })?;
 
         if let Some(status) = replica.status() {
@@ -523,7 +526,7 @@ impl<A: App> World<A> {
             return;
         };
 
-        // First, because a killed process removes no temporary files.
+        // Kill the disk's handles first, because a killed process removes no temporary files.
         self.hosts[host].disk.kill();
         drop(process);
         self.process_ended(host, how);
@@ -531,7 +534,7 @@ impl<A: App> World<A> {
 
     /// Removes the process from its machine.
     pub(crate) fn take_process(&mut self, host: usize) -> Option<Process<A>> {
-        // Clients may already have answers to these entries.
+        // Clients may already have responses to these entries.
         self.report_applied(host);
         self.app.node_stopped(host);
 
@@ -581,8 +584,9 @@ impl<A: App> World<A> {
 
 /// Returns whether a snapshot needs a newer release of the key-value store.
 fn needs_newer_release(error: &std::io::Error) -> bool {
-    let cause = error.get_ref();
-    let cause = cause.and_then(|cause| cause.downcast_ref::<StoreSnapshotError>());
+    let cause = error
+        .get_ref()
+        .and_then(|cause| cause.downcast_ref::<StoreSnapshotError>());
     matches!(cause, Some(StoreSnapshotError::ClusterVersionTooNew { .. }))
 }
 

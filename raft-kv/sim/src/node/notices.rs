@@ -1,4 +1,4 @@
-//! What a node reports about itself: changes of its role, and errors that end it.
+//! Handles a node's notices, such as changes of its role, and its fatal errors.
 
 use raft_core::{Event as CoreEvent, RoleName};
 use raft_node_replica::ticks::ticks_in;

@@ -24,7 +24,7 @@ pub(crate) struct AppliedEntry {
 pub(crate) struct Observed<S> {
     pub(crate) inner: S,
     hash: fn(&S) -> u64,
-    /// The entries since the last look.
+    /// The applied entries that the simulator has not collected yet.
     fresh: Vec<AppliedEntry>,
 }
 
@@ -37,7 +37,7 @@ impl<S> Observed<S> {
         }
     }
 
-    /// Returns the entries that it has applied since the last call.
+    /// Returns the entries that the state machine has applied since the last call.
     pub(crate) fn take_fresh(&mut self) -> Vec<AppliedEntry> {
         std::mem::take(&mut self.fresh)
     }

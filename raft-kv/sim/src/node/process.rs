@@ -32,7 +32,7 @@ use crate::random::between;
 use crate::trace::TraceEvent;
 use crate::world::{Checked, Event, World};
 
-/// What has arrived since the last round.
+/// The events and requests that have arrived since the node loop's last round.
 pub(crate) struct Inbox<A: App> {
     pub(crate) disk: Vec<DiskEvent<A::Backend>>,
     /// Whether the process is told to stop.
@@ -62,9 +62,9 @@ pub(crate) struct Process<A: App> {
     started: Duration,
     round_scheduled: bool,
     pub(crate) taken: Taken,
-    /// When it was told to stop, if it was. The time counts from the start of the process.
+    /// When the process was told to stop, if it was. The time counts from the start of the process.
     pub(crate) told_to_stop: Option<Duration>,
-    /// Whether it was the leader at that time.
+    /// Whether the node was the leader when it was told to stop.
     pub(crate) led_when_told: bool,
     pub(crate) awaited_snapshot_when_told: bool,
     /// Set while the log is being closed. There are no more rounds then.
@@ -77,11 +77,12 @@ pub(crate) struct Process<A: App> {
     pub(crate) commits: u64,
     /// Whether the disk was full. Then writes wait for the next check.
     pub(crate) full: bool,
-    /// What the replica was told last about the disk space.
+    /// Whether the last report to the replica said that the disk is full.
     pub(crate) reported_full: bool,
     pub(crate) rotations: u64,
     pub(crate) led: bool,
-    /// The oldest revision that it had after the last round. None if it may have lost some since.
+    /// The oldest revision that the node had after the last round. None if it may have lost some
+    /// since.
     pub(crate) oldest_revision: Option<u64>,
 }
 
@@ -140,7 +141,8 @@ impl<A: App> Process<A> {
     }
 }
 
-/// Takes the next action of a replica. Whenever that reads the clock, the clock moves by `pace`.
+/// Takes the next action of a replica. Whenever the replica reads the clock, the clock moves by
+/// `pace`.
 pub(crate) fn next_action<S: Backend, W, R>(
     replica: &mut Replica<S, W, R>,
     clock: &Cell<Duration>,
@@ -151,7 +153,8 @@ pub(crate) fn next_action<S: Backend, W, R>(
     action.or_else(|| replica.next_deferred_action(now))
 }
 
-/// What a process measures if it is always busy, and waits for `late` before each 5 ms of work.
+/// The CPU wait that a process measures if it is always busy, and waits for `late` before each 5 ms
+/// of work.
 fn processor_wait(late: Duration) -> raft_core::ProcessorWait {
     let slowdown_percent = late.as_millis() * 100 / 5;
     raft_core::ProcessorWait {
@@ -212,7 +215,7 @@ impl<A: App> World<A> {
 
         process.round_scheduled = false;
 
-        // Decided first, because the events below may change both.
+        // Read these two first, because the events below may change both.
         let takes_requests = process.replica.takes_requests();
         let leads = process.leads();
         let disk = std::mem::take(&mut process.inbox.disk);
@@ -286,7 +289,7 @@ impl<A: App> World<A> {
                 from,
                 message: PeerMessage::Ping(PingMessage::Pong { .. }),
             } => {
-                // I26 and I33 use these answers to check that a voter was really silent.
+                // I26 and I33 use these responses to check that a voter was really silent.
                 let answer = (self.events.now(), host, *from);
                 self.replacements.answers.push(answer);
                 None
@@ -310,7 +313,7 @@ impl<A: App> World<A> {
     }
 
     fn send_status(&mut self, host: usize, waiter: A::Status) -> Checked {
-        // Taken out, because `with_app` borrows the whole world.
+        // Take the process out, because `with_app` borrows the whole world.
         let Some(process) = self.hosts[host].process.take() else {
             return Ok(());
         };
@@ -396,7 +399,7 @@ impl<A: App> World<A> {
             return Ok(());
         };
 
-        // It may take part if it was added as a new member.
+        // A wiped node may take part only if it was added as a new member.
         if self.hosts[host].wiped && !self.hosts[host].joins {
             return Err(Violation {
                 invariant: "a wiped node does not rejoin by itself",
@@ -561,7 +564,7 @@ impl<A: App> World<A> {
         Ok(())
     }
 
-    /// Lets the application answer clients from the state of a node.
+    /// Lets the application act with a node's replica, then carries out its effects.
     pub(crate) fn answer(
         &mut self,
         host: usize,

@@ -1,5 +1,5 @@
-//! The requests that a node takes: how many wait for an answer, and what the node does before it
-//! takes more.
+//! Passes client requests to a replica. Checks backpressure (I18), and that each request gets a
+//! response (I19).
 
 use raft_node_replica::ReadRequest;
 
@@ -10,7 +10,7 @@ use crate::world::{Checked, World};
 /// The kind of a command in the log.
 const COMMAND: u8 = 0;
 
-/// The requests that a process has taken and answered.
+/// The numbers of requests that a process has taken, and has responded to.
 #[derive(Debug, Default)]
 pub(crate) struct Taken {
     taken: u64,
@@ -18,7 +18,7 @@ pub(crate) struct Taken {
 }
 
 impl Taken {
-    /// Every request is open until it is answered.
+    /// Checks that the replica has one open request for each request without a response (I19).
     pub(crate) fn check(&self, host: usize, open: usize) -> Checked {
         let expected = self.taken - self.answered;
         if expected == open as u64 {
@@ -56,7 +56,7 @@ impl<A: App> World<A> {
         process.taken.taken += (writes.len() + reads.len()) as u64;
         let open_before = process.replica.open_requests();
         process.replica.write(writes);
-        // A leader that stops, or whose disk hangs, takes writes only to refuse them.
+        // A leader that stops, or whose disk hangs, takes writes only to reject them.
         let has_accepted = process.replica.open_requests() > open_before;
         if has_accepted && led && bytes >= limit {
             return Err(Violation {
@@ -72,7 +72,8 @@ impl<A: App> World<A> {
         Ok(std::mem::take(&mut process.inbox.statuses))
     }
 
-    /// Proposes the earlier writes whose turn has come, in a round that takes no new requests.
+    /// Proposes the earlier writes that fair queueing now admits, in a round that takes no new
+    /// requests.
     pub(crate) fn propose_held_writes(&mut self, host: usize) {
         if let Some(process) = &mut self.hosts[host].process {
             let mut writes = Vec::new();

@@ -1,4 +1,4 @@
-//! A node that is told to stop: it answers its requests, transfers leadership, and closes its log.
+//! Graceful shutdown: a node responds to its requests, transfers leadership, and closes its log.
 
 use std::time::Duration;
 
@@ -10,9 +10,10 @@ use crate::invariants::Violation;
 use crate::random::between;
 use crate::world::{Checked, Event, World};
 
-/// How long a node may take to answer its requests. If it leads, it may take an election timeout.
+/// How long a node may take to respond to its requests. If it leads, it may take an election
+/// timeout.
 const GRACE: Duration = Duration::from_millis(300);
-/// How much longer it may take if the snapshot of a new version is due.
+/// How much longer a shutdown may take if the snapshot of a new version is due.
 const SNAPSHOT_GRACE: Duration = Duration::from_secs(3);
 
 impl<A: App> World<A> {
@@ -72,7 +73,7 @@ impl<A: App> World<A> {
         }
         let open = process.replica.open_requests() > 0;
 
-        // Stopping the replica answers all requests that are still open.
+        // Stopping the replica responds to all requests that are still open.
         process.replica.stop();
         while let Some(process) = &mut self.hosts[host].process
             && let Some(action) = process.replica.next_action()

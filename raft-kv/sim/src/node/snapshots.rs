@@ -28,7 +28,7 @@ pub(crate) struct Snapshots<S: SimBackend> {
     lanes: [VecDeque<WorkerJob<S>>; 5],
     /// The leader that was last told about the progress of a transfer.
     reported_to: Option<NodeId>,
-    /// The highest number of stored blocks in such a report.
+    /// The highest number of stored blocks in a progress report.
     pub(crate) reported_blocks: u64,
 }
 
@@ -102,7 +102,7 @@ impl<A: App> World<A> {
         }
     }
 
-    /// Checks that a node stops for lack of items only if a fault has damaged its disk (I25).
+    /// Checks that a node stops for lack of items only if a fault has corrupted its disk (I25).
     pub(crate) fn check_data_files(&self, host: usize, exit: &Exit) -> Checked {
         let lacks_items = matches!(exit, Exit::PartsLost(_) | Exit::Snapshot(_));
         let machine = &self.hosts[host];
@@ -148,8 +148,8 @@ impl<A: App> World<A> {
 
     /// A thread runs its next task.
     pub(crate) fn run_task(&mut self, host: usize, epoch: u64, lane: Lane) -> Checked {
-        let next =
-            (self.process(host, epoch)).and_then(|it| it.snapshots.lanes[lane as usize].front());
+        let next = (self.process(host, epoch))
+            .and_then(|process| process.snapshots.lanes[lane as usize].front());
         let installs_database = match next {
             Some(WorkerJob::Backend { job, .. }) => A::Backend::installs_database(job),
             _ => false,

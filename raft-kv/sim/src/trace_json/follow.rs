@@ -10,7 +10,7 @@ use super::raft::write_in;
 
 type Hashed<K, V> = HashMap<K, V, BuildHasherDefault<DefaultHasher>>;
 
-/// Reads the records in their order.
+/// Tracks messages and logs across the records, which it must see in order.
 #[derive(Debug, Default)]
 pub(super) struct Follow {
     messages: Hashed<u64, Sends>,
@@ -133,8 +133,11 @@ impl Follow {
             ids.extend(log.jobs.pop_front().map(|(_, ids)| ids).unwrap_or_default());
         }
 
-        let writes = ids.iter().filter_map(|id| self.writes.get(id)).copied();
-        let writes = writes.collect();
+        let writes = ids
+            .iter()
+            .filter_map(|id| self.writes.get(id))
+            .copied()
+            .collect();
         (ids, writes)
     }
 

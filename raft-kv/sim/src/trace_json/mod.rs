@@ -52,7 +52,7 @@
 //! | `installed` | `last` | a received snapshot has replaced the state; it covers everything up to the entry `last` |
 //! | `fault` | `text` | a fault begins or ends, or an operator requests a membership change. Lost, duplicated and delayed messages have no line of their own; see `received` |
 //! | `asked` | `client`, `operation`, `what` | a client starts an operation. Operations are numbered across all clients, from 0 |
-//! | `tried` | `client`, `operation`, `to`, `write` | a client sends a request to the node `to` (null: the connection is gone), or sends it again if there was no answer. `operation` is null for internal requests, such as finding the leader or opening a session. `write` is the id of a write |
+//! | `tried` | `client`, `operation`, `to`, `write` | a client sends a request to the node `to` (null: the connection is gone), or sends it again if there was no response. `operation` is null for internal requests, such as finding the leader or opening a session. `write` is the id of a write |
 //! | `answered` | `client`, `operation`, `outcome`, `what` | an operation has ended: `answered`; `not_applied`, which is certain; or `unknown`, which means that it may have been applied or may still be |
 //!
 //! An entry in `entries` of `ordered` and of a message has `index`, `term` and `kind`: `noop`,
@@ -64,7 +64,7 @@
 //! # Messages
 //!
 //! A message has `kind`, `from` (a member, and its `boot`), `to` (a member), `cluster`, `term` (the
-//! sender's) and `request` (`boot` and `number`, which match an answer with its request). In
+//! sender's) and `request` (`boot` and `number`, which match a response with its request). In
 //! addition, it has these fields:
 //!
 //! | kind | fields |
@@ -156,8 +156,8 @@ impl Lines {
     /// Returns the fields that only this kind of event has.
     fn content(&mut self, record: &Record) -> Vec<(&'static str, Field)> {
         let node = record.node.unwrap_or_default();
-        // A record does not contain everything that its line shows. `follow` derives the rest from
-        // earlier events, so it must see them in order.
+        // A record does not contain everything that its line shows. The tracker derives the rest
+        // from earlier events, so it must see them in order.
         match &record.what {
             TraceEvent::Started { boot, log } => {
                 let state = record.state.as_ref();

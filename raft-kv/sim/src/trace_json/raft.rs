@@ -27,7 +27,7 @@ impl From<LogId> for Field {
     }
 }
 
-/// Incarnations use all 64 bits, so they are strings: many JSON readers lose precision.
+/// Converts an incarnation to a string. It uses all 64 bits, and many JSON readers lose precision.
 fn incarnation(id: MemberId) -> Field {
     Field::Text(format!("{:x}", id.incarnation.0))
 }
@@ -76,7 +76,7 @@ impl From<&Membership> for Field {
             }
         };
 
-        // In a joint membership, the id may already belong to a new member.
+        // In a joint configuration, the id may already belong to a new member.
         let before = |node: &NodeId| {
             let mut replaced = membership.replaced().iter();
             replaced
@@ -259,7 +259,7 @@ fn content(message: &Message) -> (&'static str, RequestId, Vec<(&'static str, Fi
     }
 }
 
-/// Returns the fields of the result of an append.
+/// Returns the fields of the result of `AppendEntries`.
 fn answer(result: AppendResult) -> Vec<(&'static str, Field)> {
     match result {
         AppendResult::Matched(match_index) => {

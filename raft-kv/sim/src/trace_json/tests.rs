@@ -210,7 +210,7 @@ fn what_is_received_names_the_step_in_which_it_was_sent() {
 #[test]
 #[ignore = "slow; use cargo xtask test"]
 fn a_write_can_be_followed_from_the_client_to_every_node_that_applies_it() {
-    // The answered writes, by operation and by id.
+    // The acknowledged writes, by operation and by id.
     let mut ids = BTreeMap::new();
     let mut answered = BTreeSet::new();
     for line in &*LINES {

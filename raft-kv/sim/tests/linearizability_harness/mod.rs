@@ -78,7 +78,7 @@ pub(crate) fn history<I: Clone, O: Clone>(operations: &[Operation<I, O>]) -> His
     history
 }
 
-/// Tries every order of every selection of the unanswered operations.
+/// Checks linearizability by trying every order, with every subset of the pending operations.
 pub(crate) fn brute_force<M: Model>(model: &M, history: &History<M::Input, M::Output>) -> bool {
     let operations: Vec<_> = history.operations().collect();
     goes_on(model, &operations, 0, &model.initial())
@@ -109,7 +109,7 @@ fn goes_on<M: Model>(
     })
 }
 
-/// The behaviour of the clients.
+/// The size of a generated history, and its share of unknown outcomes.
 pub(crate) struct Plan {
     pub(crate) clients: usize,
     pub(crate) operations: usize,
@@ -145,7 +145,7 @@ impl<I, O> Run<I, O> {
 /// each, and overlap. Some operations with an unknown outcome are applied much later, and others
 /// never.
 ///
-/// `apply` receives whether the client will get the answer.
+/// `apply` receives whether the client will get the response.
 pub(crate) fn run_clients<I: Clone, O>(
     random: &mut Random,
     plan: &Plan,
@@ -180,7 +180,9 @@ pub(crate) fn run_clients<I: Clone, O>(
             }
             Stage::Asked(id, input) if random.percent(plan.unknown_percent) => {
                 match random.below(3) {
-                    0 => drop(execute(id, &input, false)),
+                    0 => {
+                        execute(id, &input, false);
+                    }
                     1 => wandering.push((id, input)),
                     _ => {}
                 }
@@ -197,7 +199,7 @@ pub(crate) fn run_clients<I: Clone, O>(
     Run { history, order }
 }
 
-/// Changes something that may make the history impossible to explain. An answer is replaced,
+/// Returns the history with a random change that may break linearizability. A response is replaced,
 /// swapped or moved to an earlier time, or a request to a later time.
 pub(crate) fn mutated<I: Clone + PartialEq, O: Clone>(
     random: &mut Random,

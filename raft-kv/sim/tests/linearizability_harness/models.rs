@@ -52,7 +52,7 @@ impl<M: Machine> Model for Of<M> {
     }
 }
 
-/// `write 1 -> ok`, `read -> 1`. Starts with 0.
+/// A register: `write 1 -> ok`, `read -> 1`. Starts with 0.
 #[derive(Default)]
 pub(crate) struct Register;
 
@@ -88,7 +88,7 @@ impl Machine for Register {
     }
 }
 
-/// `cas 0 1 -> ok` or `-> no`, `read -> 1`. Starts with 0.
+/// A compare-and-swap register: `cas 0 1 -> ok` or `-> no`, `read -> 1`. Starts with 0.
 #[derive(Default)]
 pub(crate) struct Cas;
 
@@ -141,7 +141,7 @@ impl Machine for Cas {
     }
 }
 
-/// `add 2 -> 5` returns the sum, and `add 0` reads it. Starts with 0.
+/// A counter: `add 2 -> 5` returns the sum, and `add 0` reads it. Starts with 0.
 #[derive(Default)]
 pub(crate) struct Counter;
 

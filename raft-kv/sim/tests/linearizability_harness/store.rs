@@ -1,6 +1,6 @@
 //! A text format for histories of the store, and the real store to generate such histories.
 //!
-//! | operation and answer | meaning |
+//! | operation and response | meaning |
 //! | --- | --- |
 //! | `put x 1 -> @3` | creates revision 3 |
 //! | `put x 1 if x=0 -> @3` | with a condition; also `if x@2` (a revision) and `if !x` (absent) |
@@ -224,8 +224,8 @@ impl RealStore {
     }
 }
 
-/// The requests of the clients. They use this number of keys, and either unique values or few
-/// different ones.
+/// Generates the requests of the clients. They use a given number of keys, and either unique values
+/// or few different ones.
 pub(crate) struct Asks {
     pub(crate) keys: u64,
     /// The percentage of operations that concern all keys.
@@ -296,7 +296,7 @@ impl Asks {
     }
 }
 
-/// Changes a number in an answer by one, or removes a revision. Removing one leaves the answer
+/// Changes a number in a response by one, or removes a revision. Removing one leaves the response
 /// correct.
 pub(crate) fn tampered(random: &mut Random, history: &History) -> History {
     let mut operations: Vec<_> = history.operations().cloned().collect();
@@ -327,7 +327,7 @@ pub(crate) fn tampered(random: &mut Random, history: &History) -> History {
     super::history(&operations)
 }
 
-/// Returns whether an answer to one of them can be an answer to the other.
+/// Returns whether a response to one request can also be a response to the other.
 pub(crate) fn same_kind(one: &Input, other: &Input) -> bool {
     match (one, other) {
         (Input::Write(one), Input::Write(other)) => {

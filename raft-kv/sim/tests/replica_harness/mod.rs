@@ -31,8 +31,8 @@ pub const REPLACE_AFTER_TICKS: u32 = 12 * ELECTION_TICKS;
 pub const WRITES_MAX: usize = 20;
 const TICK: Duration = Duration::from_millis(10);
 
-/// The applied commands, and the newest cluster version that this release supports. 0 means
-/// the first one. Last, the time that has passed, in milliseconds.
+/// A state machine that records its commands. The fields are the applied commands, the newest
+/// cluster version that its release supports (0 means the first one), and the elapsed milliseconds.
 #[derive(Debug, Default, Clone)]
 pub struct Tally(pub Vec<(LogId, Bytes)>, pub u16, pub u32);
 
@@ -127,9 +127,9 @@ pub struct Host {
     pub live: Option<Live>,
     lives: u64,
     pub initial_members: NodeAddresses,
-    /// Whether it waits until a leader adds it, and takes no part in the bootstrap.
+    /// Whether the node waits until a leader adds it, and takes no part in the bootstrap.
     pub joins: bool,
-    /// The known addresses of the other nodes. It sends messages only to these.
+    /// The known addresses of the other nodes. The node sends messages only to these.
     pub peers: NodeAddresses,
     /// Why the node stopped by itself.
     pub fatal: Option<Fatal>,
@@ -140,9 +140,9 @@ pub struct World {
     net: VecDeque<(u64, u64, Packet)>,
     /// Links that lose all messages, as pairs of sender and receiver.
     pub cut: BTreeSet<(u64, u64)>,
-    /// Nodes that receive all messages except appends.
+    /// Nodes that receive all messages except `AppendEntries`.
     pub without_appends: BTreeSet<u64>,
-    /// The claims with which nodes start, as if they had lost entries to damage.
+    /// The claims with which nodes start, as if they had lost entries to corruption.
     pub claims: BTreeMap<u64, LogId>,
     /// The number of messages that each node has sent.
     pub sent: BTreeMap<u64, u64>,
@@ -440,8 +440,11 @@ impl World {
         if self.cut.contains(&(from, to)) {
             return true;
         }
-        let said = self.hosts.get(&from).and_then(|host| host.live.as_ref());
-        let said = said.map(|live| (live.replica.identity(), live.replica.release().clone()));
+        let said = self
+            .hosts
+            .get(&from)
+            .and_then(|host| host.live.as_ref())
+            .map(|live| (live.replica.identity(), live.replica.release().clone()));
         let address = self.moved.get(&from).cloned();
         let dialled = self
             .hosts
@@ -452,7 +455,7 @@ impl World {
         let Some(live) = self.hosts.get_mut(&to).and_then(|host| host.live.as_mut()) else {
             return true;
         };
-        // The handshake of a connection has this too, before all messages.
+        // Like a real handshake, report the peer's identity and release before its first message.
         let boot = live.replica.identity().boot.0;
         if let Some((who, release)) = said
             && self.connected.insert([(from, who.boot.0), (to, boot)])
@@ -541,7 +544,7 @@ impl World {
     /// Sends a message if the sender knows the address.
     fn post(&mut self, from: MemberId, to: NodeId, message: &PeerMessage) {
         match message {
-            // A damaged node finds no copies here, so only a leader can repair it.
+            // A corrupt node finds no copies here, so only a leader can repair it.
             PeerMessage::Fetch(_) => return,
             PeerMessage::Snapshot(_) => panic!("no snapshots are taken here"),
             _ => {}
@@ -650,8 +653,9 @@ impl World {
         panic!("no leader in {} ticks", 40 * ELECTION_TICKS);
     }
 
-    /// Checks what must always hold. No request has two answers, no command is applied twice, and
-    /// nodes apply the same commands. Every node that is up to date has all acknowledged commands.
+    /// Asserts the invariants of the cluster. No request has two responses, no command is applied
+    /// twice, and nodes apply the same commands. Every node that is up to date has all acknowledged
+    /// commands.
     pub fn check(&self) {
         for (ticket, answers) in &self.answers {
             assert_eq!(answers.len(), 1, "ticket {ticket} was answered {answers:?}");

@@ -1,4 +1,4 @@
-//! A connection to a member of etcd, for gRPC calls that have one request and one answer.
+//! A connection to an etcd member, for unary gRPC calls.
 
 use std::time::Duration;
 
@@ -21,16 +21,17 @@ use super::MoveError;
 use super::endpoint::{Endpoint, EtcdLogin, EtcdOptions};
 use crate::system;
 
-/// Works whatever keeps this client from connecting: a proxy, or a rare kind of key or certificate.
+/// The hint if no member responds. Its workaround helps whatever the cause is: a proxy, or a rare
+/// kind of key or certificate.
 const WAY_AROUND: &str = "check the scheme, the port and the certificates. If etcdctl can connect with them, add \
     http://127.0.0.1:12379 to --listen-client-urls of a member, and run this command there with that URL";
 
-/// The ends of etcd's errors after which a new login helps.
+/// The suffixes of etcd's error messages that mean an outdated token, so that a new login helps.
 const TOKEN_ENDED: [&str; 2] = ["invalid auth token", "revision of auth store is old"];
 
 pub(super) type Failed = Box<dyn std::error::Error + Send + Sync>;
 
-/// Its clones share the socket, and can make calls at the same time.
+/// An HTTP/2 connection to an etcd member. Clones share the socket, and can make concurrent calls.
 #[derive(Clone)]
 pub(super) struct Connection {
     endpoint: Endpoint,
@@ -80,7 +81,8 @@ impl Connection {
         };
         connection.log_in().await?;
 
-        // A learner, or a member without a majority, accepts connections too.
+        // Probe with a read, because a learner or a member without a quorum accepts connections
+        // too.
         let one_key = RangeRequest {
             key: Bytes::from_static(&[0]),
             ..RangeRequest::default()
@@ -106,7 +108,8 @@ impl Connection {
         Ok(())
     }
 
-    /// Calls a method, such as `KV/Range`.
+    /// Calls a gRPC method, such as `KV/Range`, with a timeout. Logs in again if the token is
+    /// outdated.
     pub(super) async fn call<A: Message + Default>(
         &mut self,
         method: &'static str,
@@ -115,7 +118,8 @@ impl Connection {
         let limit = self.call_timeout;
         let answer = async {
             match self.exchange(method, request).await {
-                // A move may take longer than a token lasts. The request had no effect.
+                // A migration may outlast the token. The rejected request had no effect, so repeat
+                // it.
                 Err(why) if is_refusal(&why, &TOKEN_ENDED) => {
                     self.log_in().await?;
                     self.exchange(method, request).await
@@ -124,8 +128,7 @@ impl Connection {
             }
         };
 
-        let answer = within(limit, answer).await;
-        answer.map_err(|why| MoveError::Etcd {
+        within(limit, answer).await.map_err(|why| MoveError::Etcd {
             url: self.endpoint.to_string(),
             what: method,
             why: explain(&*why),
@@ -149,7 +152,7 @@ impl Connection {
         let (head, body) = self.requests.send_request(request).await?.into_parts();
         let body = body.collect().await?;
 
-        // An error without a message has its status in the headers.
+        // A gRPC error response without a body has its status in the headers, not in trailers.
         let status = body.trailers().unwrap_or(&head.headers);
         match (status.get("grpc-status"), status.get("grpc-message")) {
             (Some(code), _) if code == "0" => {}
@@ -157,15 +160,14 @@ impl Connection {
             _ => return Err(format!("the answer is {}, without gRPC", head.status).into()),
         }
 
-        // Skip the head of the gRPC frame. The call has one message, so the rest of the body is
-        // that.
+        // Skip the gRPC length prefix. A unary call has one message, which is the rest of the body.
         let mut message = body.to_bytes();
         message.advance(HEAD_BYTES.min(message.len()));
         Ok(A::decode(message)?)
     }
 }
 
-/// etcd has answered with this error.
+/// The message of an error that etcd has returned.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
 struct Refused(String);
@@ -175,7 +177,7 @@ fn is_refusal(why: &Failed, ends: &[&str]) -> bool {
     refused.is_some_and(|Refused(text)| ends.iter().any(|end| text.ends_with(end)))
 }
 
-/// An error with its cause. Those of hyper say little without it.
+/// Formats an error with its chain of causes, because hyper's errors say little without them.
 fn explain(error: &(dyn std::error::Error + 'static)) -> String {
     match error.source() {
         Some(cause) => format!("{error}: {}", explain(cause)),
@@ -190,11 +192,12 @@ async fn within<T>(
     limit: Duration,
     work: impl Future<Output = Result<T, Failed>>,
 ) -> Result<T, Failed> {
-    let done = timeout(limit, work).await;
-    done.unwrap_or_else(|_| Err(format!("no answer within {limit:?}").into()))
+    timeout(limit, work)
+        .await
+        .unwrap_or_else(|_| Err(format!("no answer within {limit:?}").into()))
 }
 
-/// Starts HTTP/2, within TLS if the endpoint has it.
+/// Performs the TLS handshake if the endpoint uses TLS, and then the HTTP/2 handshake.
 #[cfg_attr(
     not(feature = "tls"),
     expect(unused_variables, reason = "only TLS has options")
@@ -218,7 +221,7 @@ async fn start_http(
     stream: impl AsyncRead + AsyncWrite + Send + Unpin + 'static,
 ) -> Result<SendRequest<Full<Bytes>>, Failed> {
     let (requests, connection) = handshake(TokioExecutor::new(), TokioIo::new(stream)).await?;
-    // It ends when `requests` is dropped.
+    // The connection task ends when `requests` is dropped.
     tokio::spawn(connection);
     Ok(requests)
 }
@@ -238,7 +241,7 @@ mod tests {
 
     use super::*;
 
-    /// Answers as a member whose tokens last for two requests.
+    /// Serves one connection as a fake etcd member whose tokens last for two requests.
     async fn serve(listener: UnixListener) {
         let uses = AtomicU32::new(0);
         let answer = service_fn(|request: Request<Incoming>| {

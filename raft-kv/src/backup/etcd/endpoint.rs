@@ -1,4 +1,5 @@
-//! How to reach etcd. Options and endpoints mean the same as for `etcdctl`.
+//! The connection options and endpoint URLs of an etcd cluster. They mean the same as for
+//! `etcdctl`.
 
 use std::fmt;
 use std::path::PathBuf;
@@ -8,12 +9,12 @@ use raft_kv_api::host_of;
 
 use super::MoveError;
 
-/// How to reach a cluster of etcd.
+/// The options for connecting to an etcd cluster.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct EtcdOptions {
     /// The client URLs of members, such as `https://HOST:PORT`, `HOST:PORT` or `unix://PATH`. The
-    /// first one that answers is used.
+    /// first member that responds is used.
     pub endpoints: Vec<String>,
     /// The PEM file with the CAs or the certificates of the members. By default, the CAs of the
     /// system are trusted.
@@ -22,9 +23,10 @@ pub struct EtcdOptions {
     pub certificate: Option<(PathBuf, PathBuf)>,
     /// Accept any certificate. An attacker in the network can then read and change all data.
     pub skip_verify: bool,
-    /// Use TLS for endpoints without a scheme. Each of the three fields before implies this.
+    /// Use TLS for endpoints without a scheme. `ca`, `certificate` and `skip_verify` each imply
+    /// this.
     pub prefers_tls: bool,
-    /// Who this client is, if authentication is enabled.
+    /// The credentials of this client, if etcd has authentication enabled.
     pub login: Option<EtcdLogin>,
     /// The time limit for connecting to each endpoint. Default 10 s.
     pub connect_timeout: Duration,
@@ -32,14 +34,14 @@ pub struct EtcdOptions {
     pub call_timeout: Duration,
 }
 
-/// Proves a user to etcd.
+/// The credentials with which a client authenticates to etcd.
 #[derive(Clone)]
 pub enum EtcdLogin {
     /// A user with a password.
     Password {
         /// The name of the user.
         name: String,
-        /// Its password.
+        /// The password of the user.
         password: String,
     },
     /// A token that etcd accepts.
@@ -47,7 +49,7 @@ pub enum EtcdLogin {
 }
 
 impl fmt::Debug for EtcdLogin {
-    /// Leaves out the secrets.
+    /// Omits the password and the token.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("EtcdLogin").finish_non_exhaustive()
     }
@@ -74,7 +76,8 @@ impl EtcdOptions {
         let prefers_tls = self.prefers_tls || self.skip_verify || has_files;
         let parse = |text: &String| {
             Endpoint::parse(text.trim(), prefers_tls).ok_or_else(|| {
-                // A password may come before the sign.
+                // Keep only the text after `@` for the error message, because a password may
+                // precede it.
                 let text = text.rsplit('@').next().unwrap_or_default();
                 MoveError::Usage(format!(
                     "{text:?} is not a client URL of etcd; use one such as https://10.0.0.1:2379"
@@ -85,7 +88,7 @@ impl EtcdOptions {
     }
 }
 
-/// A member of etcd.
+/// The parsed client URL of an etcd member.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Endpoint {
     /// `HOST:PORT`, or the path of a Unix socket.
@@ -124,12 +127,13 @@ impl Endpoint {
         })
     }
 
-    /// The name that its certificate must have. That of a socket is the name of its file.
+    /// The host name that the member's certificate must have. For a Unix socket, it is the file
+    /// name.
     pub(super) fn host(&self) -> &str {
         host_of(self.address.rsplit('/').next().unwrap_or_default())
     }
 
-    /// The start of the URI of each request.
+    /// The scheme and authority for the URI of each request.
     pub(super) fn origin(&self) -> String {
         let scheme = if self.uses_tls { "https" } else { "http" };
         let authority = if self.is_unix {

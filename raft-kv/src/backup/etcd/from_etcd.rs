@@ -21,16 +21,16 @@ use super::connection::Connection;
 use super::users::{CopiedUsers, read_users};
 use super::{EtcdOptions, MoveError, Moved, all_keys, count};
 
-/// The fewest keys of a page. etcd counts all remaining keys for each page, so small pages are
-/// slow.
+/// The minimum number of keys in one range request. etcd counts all remaining keys for each page,
+/// so small pages are slow.
 const PAGE_KEYS_MIN: usize = 100;
 const PAGE_KEYS_MAX: usize = 10_000;
-/// Pages grow while they are smaller than this, in bytes.
+/// The target size of a page, in bytes. The key limit grows while pages are smaller.
 const PAGE_BYTES: usize = 16 << 20;
 /// The most leases that are read at the same time.
 const LEASE_READS_MAX: usize = 64;
 
-/// How [`from_etcd`] copies. By default, all of these are off.
+/// The options of [`from_etcd`]. All are off by default.
 #[derive(Clone, Copy, Debug, Default)]
 #[non_exhaustive]
 pub struct FromEtcdOptions {
@@ -53,7 +53,7 @@ pub async fn from_etcd(
     out: &Path,
     options: FromEtcdOptions,
 ) -> Result<(Moved, CopiedUsers), MoveError> {
-    // First, so that a wrong name costs no time.
+    // Create the file first, so that a wrong path fails before the slow copy.
     let draft = BackupWriter::create(out, options.force)?;
     let etcd = &mut Connection::open(connection).await?;
     let (revision, keys) = count(etcd).await?;
@@ -62,8 +62,9 @@ pub async fn from_etcd(
     let mut users = CopiedUsers::default();
     if !options.without_users {
         users = (read_users(etcd).await).map_err(|error| MoveError::Users(error.into()))?;
-        let set = import.set_access(users.access.clone());
-        set.map_err(|why| unfit("a user or a role".into(), &why))?;
+        import
+            .set_access(users.access.clone())
+            .map_err(|why| unfit("a user or a role".into(), &why))?;
     }
 
     // Leases come first, because the import leaves out a key whose lease it does not know.
@@ -97,7 +98,7 @@ pub async fn from_etcd(
         state_bytes: store.state_bytes(),
     };
 
-    // Verifying the file needs as much memory again.
+    // Free the store first, because verifying the file needs as much memory again.
     drop(store);
     draft.finish::<BackupState>()?;
     Ok((moved, users))
@@ -109,8 +110,10 @@ async fn copy_leases(etcd: &mut Connection, import: &mut Import) -> Result<(), M
 
     let mut readers = vec![etcd.clone(); LEASE_READS_MAX];
     for leases in list.leases.chunks(LEASE_READS_MAX) {
-        let reads = readers.iter_mut().zip(leases);
-        let reads = reads.map(|(etcd, lease)| read_lease(etcd, lease.id));
+        let reads = readers
+            .iter_mut()
+            .zip(leases)
+            .map(|(etcd, lease)| read_lease(etcd, lease.id));
         for lease in try_join_all(reads).await? {
             add_lease(import, &lease)?;
         }
@@ -124,19 +127,19 @@ async fn read_lease(etcd: &mut Connection, id: i64) -> Result<LeaseTimeToLiveRes
 }
 
 fn add_lease(import: &mut Import, lease: &LeaseTimeToLiveResponse) -> Result<(), MoveError> {
-    // A negative time means that the lease has ended meanwhile.
+    // A negative TTL means that the lease has ended since it was listed.
     let Ok(remaining) = u64::try_from(lease.ttl) else {
         return Ok(());
     };
 
     let ttl_ms = lease.granted_ttl.cast_unsigned().saturating_mul(1000);
-    // etcd rounds down, and a lease must not end early.
+    // Add a second, because etcd rounds the TTL down, and a lease must not expire early.
     let remaining_ms = (remaining + 1).saturating_mul(1000);
     let added = import.add_lease(lease.id.cast_unsigned(), ttl_ms, remaining_ms);
     added.map_err(|why| unfit(format!("the lease {:x}", lease.id), &why))
 }
 
-/// Passes all keys of a revision to `each`, in their order.
+/// Reads all keys of etcd at `revision` in pages, and passes them to `visit` in key order.
 async fn read_keys(
     etcd: &mut Connection,
     revision: Revision,
@@ -181,8 +184,8 @@ async fn read_keys(
     }
 }
 
-/// Checks that no key was put after a revision, and that none of the `unleased` keys was deleted.
-/// Other keys may go, because leases go on ending.
+/// Checks that no key was put after `revision`, and that none of the `unleased` keys was deleted.
+/// Keys with a lease may disappear, because leases keep expiring.
 async fn check_unwritten(
     etcd: &mut Connection,
     revision: Revision,
@@ -218,8 +221,8 @@ fn head(revision: Revision) -> SnapshotHead {
         node: NodeId(1),
         incarnation: Incarnation(revision),
     };
-    let membership = Membership::of_voters([(member, Bytes::from_static(b"etcd:2379"))]);
-    let membership = membership.expect("one voter is a valid membership");
+    let membership = Membership::of_voters([(member, Bytes::from_static(b"etcd:2379"))])
+        .expect("one voter is a valid membership");
     let last = LogId::new(Import::INDEX.0, 1);
     SnapshotHead {
         cluster: wire::cluster_id(&membership),

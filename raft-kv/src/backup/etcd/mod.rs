@@ -1,5 +1,5 @@
-//! Moves keys, leases and users from a running etcd into a backup, and keys and leases from a backup
-//! into etcd.
+//! Migration from and to etcd: copies keys, leases and users from a running etcd into a backup, and
+//! keys and leases from a backup into etcd.
 
 mod connection;
 mod endpoint;
@@ -18,39 +18,39 @@ pub use from_etcd::{FromEtcdOptions, from_etcd};
 pub use to_etcd::to_etcd;
 pub use users::CopiedUsers;
 
-/// What was moved.
+/// The counts and sizes of the data that a migration has copied.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Moved {
     /// The number of keys.
     pub keys: u64,
     /// The number of leases.
     pub leases: u64,
-    /// The keys that were left out, because their leases have ended during the move.
+    /// The number of keys that were skipped, because their leases ended during the migration.
     pub expired_keys: u64,
-    /// The revision of the source.
+    /// The revision of the copied data, in the etcd cluster or the backup that it came from.
     pub revision: u64,
     /// The size of the keys and values, as `--state-max` counts it, in bytes.
     pub state_bytes: u64,
 }
 
-/// Why a move failed.
+/// Why a migration from or to etcd failed.
 #[derive(thiserror::Error)]
 #[non_exhaustive]
 pub enum MoveError {
     /// An argument is not valid.
     #[error("{0}")]
     Usage(String),
-    /// No member can be used. Says why, for each of them.
+    /// No etcd member can be used. Contains the reason for each endpoint.
     #[error("cannot connect to etcd: {0}")]
     Connect(String),
-    /// The connection was lost, or etcd has refused a request.
+    /// The connection was lost, or etcd has rejected a request.
     #[error("{url}: {what} failed: {why}")]
     Etcd {
         /// The URL of etcd.
         url: String,
         /// The gRPC method.
         what: &'static str,
-        /// The error.
+        /// The message of the connection error or of etcd's rejection.
         why: String,
     },
     /// The users and roles of etcd cannot be read.
@@ -61,26 +61,27 @@ pub enum MoveError {
     /// The store cannot hold a key or a lease of etcd.
     #[error("cannot move {what}: {why}; remove it from etcd, and run the command again")]
     Unfit {
-        /// The key or the lease.
+        /// A description of the key or the lease that does not fit.
         what: String,
-        /// The limit that it exceeds.
+        /// The limit of the store that the key or the lease exceeds.
         why: String,
     },
-    /// A client has written to etcd during the move.
+    /// A client has written to etcd during the migration.
     #[error(
         "\"{key}\" was changed during the copy, so the backup would be outdated; stop all programs that write to etcd, or use --allow-writes for a trial"
     )]
     Written {
-        /// One of the keys.
+        /// One of the keys that were changed.
         key: String,
     },
-    /// The target has keys.
+    /// The target etcd cluster already has keys.
     #[error("etcd has {keys} keys already; use a new cluster")]
     NotEmpty {
-        /// Their number.
+        /// The number of keys in etcd.
         keys: u64,
     },
-    /// The revisions of the target are lower than those that clients have seen.
+    /// The target etcd cluster has a lower revision than the backup, so clients would see revisions
+    /// go down.
     #[error(
         "etcd has revision {found}, and the backup {needed}; Kubernetes and fencing tokens need revisions that never go down. Run `etcdctl snapshot save empty.db` and stop etcd. On each member, run `etcdutl snapshot restore empty.db --data-dir NEW_DIR --bump-revision {needed} --mark-compacted`, and start it with NEW_DIR. Or use --allow-lower-revisions"
     )]
@@ -109,7 +110,7 @@ fn all_keys() -> RangeRequest {
     }
 }
 
-/// The revision of etcd, and the number of its keys.
+/// Reads the current revision of etcd and the number of its keys.
 async fn count(etcd: &mut connection::Connection) -> Result<(u64, u64), MoveError> {
     let count = RangeRequest {
         count_only: true,

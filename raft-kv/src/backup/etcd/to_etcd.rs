@@ -16,13 +16,13 @@ use raft_kv_store::large_value::with_evicted;
 use super::connection::Connection;
 use super::{EtcdOptions, MoveError, Moved, count};
 
-/// The most keys of a transaction. etcd's default limits allow that.
+/// The maximum number of keys in one transaction, which etcd's default limits allow.
 const BATCH_KEYS_MAX: usize = 128;
-/// The most bytes of their keys and values.
+/// The maximum size of the keys and values in one transaction, in bytes.
 const BATCH_BYTES_MAX: usize = 1 << 20;
 
 /// Writes the keys and leases of a backup to an empty etcd, in the order in which the keys were
-/// created. They get new revisions. Leases keep their ids, and start again with their full time.
+/// created. The keys get new revisions. Leases keep their ids, and restart with their full TTL.
 ///
 /// # Errors
 /// See [`MoveError`]. After [`MoveError::Etcd`], etcd may have a part of the keys.
@@ -54,7 +54,7 @@ pub async fn to_etcd(
     let mut rest = &items[..];
     let mut expired_keys = 0;
     while let Some(batch) = rest.split_off(..batch_length(rest)) {
-        // Most large values are still in the file.
+        // Fetch the large values, most of which are still only in the backup file.
         let kvs = with_evicted(usize::MAX, |fetch| {
             batch
                 .iter()
@@ -91,8 +91,8 @@ pub async fn to_etcd(
     })
 }
 
-/// How many of the next keys to write at one revision. A key with a lease gets its own, because
-/// revisions decide the order in the queue of a lock.
+/// The number of leading `items` to write in one transaction. A key with a lease gets a revision of
+/// its own, because revisions decide the order in the queue of a lock.
 fn batch_length(items: &[&Item]) -> usize {
     let mut bytes = 0;
     let fits = |item: &&&Item| {
@@ -103,7 +103,8 @@ fn batch_length(items: &[&Item]) -> usize {
     length.max(items.len().min(1))
 }
 
-/// Puts a key. Returns false if its lease has ended.
+/// Puts a key into etcd, after granting its lease if necessary. Returns false if the lease has
+/// ended.
 async fn put(
     etcd: &mut Connection,
     kv: &KeyValue,

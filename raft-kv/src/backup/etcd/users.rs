@@ -10,11 +10,11 @@ use raft_kv_etcd::proto::etcdserverpb::{
 use super::MoveError;
 use super::connection::Connection;
 
-/// The users and roles of etcd.
+/// The users and roles that a migration has copied from etcd, and those that it has skipped.
 #[derive(Clone, Debug, Default)]
 #[non_exhaustive]
 pub struct CopiedUsers {
-    /// What was copied. Access is closed if etcd has authentication enabled.
+    /// The copied users and roles. Authentication is enabled if it is enabled in etcd.
     pub access: Access,
     /// A line for each user or role that was left out, with the reason.
     pub left_out: Vec<String>,
@@ -51,7 +51,8 @@ pub(super) async fn read_users(etcd: &mut Connection) -> Result<CopiedUsers, Mov
     Ok(copied)
 }
 
-/// What a user would gain by its name alone. A move must give nobody more permissions than before.
+/// Describes the privilege that a reserved user name has in raft-kv. A migration skips such users,
+/// because it must give nobody more permissions than in etcd.
 fn privilege_of(name: &str) -> Option<&'static str> {
     match name {
         ADMIN => Some("has all permissions, and needs a certificate of its own"),

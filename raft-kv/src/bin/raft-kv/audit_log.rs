@@ -1,4 +1,4 @@
-//! The file of the audit log.
+//! Writes the audit log to its file, on a background thread.
 
 use std::fs::File;
 use std::io::{self, Write};
@@ -12,15 +12,15 @@ use tracing::error;
 use crate::lines::LineQueue;
 use crate::system;
 
-/// The records that are not in the file yet.
+/// The queue of audit records that are not yet written to the file.
 pub(crate) static LINES: LineQueue = LineQueue::new();
 
-/// The node that reports lost records, once it runs.
+/// The server whose status reports lost audit records. It is set once the node runs.
 pub(crate) static NODE: OnceLock<Server> = OnceLock::new();
 
-/// Appends all records to a file from now on. Fails if it cannot be opened.
+/// Starts the thread that appends audit records to `path`. Fails if the file cannot be opened.
 pub(crate) fn write_to(path: &Path) -> io::Result<()> {
-    // Reports a wrong path before the node starts.
+    // Open the file once now, so that a wrong path fails before the node starts.
     open(path)?;
 
     let path = path.to_owned();
@@ -30,7 +30,8 @@ pub(crate) fn write_to(path: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Opens the file each time, so that `logrotate` can rename it without a signal.
+/// Appends `lines` to the audit log, and reports lost records. Opens the file each time, so that
+/// `logrotate` can rename it without a signal.
 fn append(path: &Path, lines: &[u8], dropped: u64) {
     let name = path.display();
     if dropped > 0 {

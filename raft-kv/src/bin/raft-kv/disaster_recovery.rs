@@ -32,7 +32,7 @@ pub(crate) fn run_restore(flags: RestoreFlags) -> Result<(), Failure> {
     })?;
 
     let restored = restore(&options).map_err(|error| {
-        // By the exit status, scripts tell a wrong argument from a damaged backup.
+        // The exit status lets scripts distinguish a wrong argument from a corrupt backup.
         let status = match &error {
             RestoreError::InitialMembers(_)
             | RestoreError::Config(_)
@@ -132,7 +132,7 @@ fn restored_text(
     }
 }
 
-/// Whether only programs on the same machine can reach an address.
+/// Whether an address is a loopback address, which only processes on the same machine can reach.
 fn is_local(address: &str) -> bool {
     let host = host_of(address);
     host == "localhost" || host.parse::<IpAddr>().is_ok_and(|ip| ip.is_loopback())
@@ -156,7 +156,7 @@ fn restored_json(options: &RestoreOptions, restored: &Restored) -> Value {
 pub(crate) fn run_recover(flags: &RecoverFlags) -> Result<(), Failure> {
     let part = BackupWriter::part_of(&flags.out);
     exit_on_signal(move || {
-        // This fails if there is no file yet.
+        // Ignore the error if the partial backup file does not exist yet.
         let _ = part.map(std::fs::remove_file);
         "nothing was written, and the directories are unchanged".into()
     })?;

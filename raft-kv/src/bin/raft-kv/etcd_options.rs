@@ -1,8 +1,8 @@
-//! The options of etcd's server, and what replaces them here. None of them is accepted, because few
-//! mean exactly the same.
+//! Advice on what replaces each option of etcd's server. raft-kv accepts none of these options,
+//! because few would mean exactly the same.
 
-/// The advice, and the options that get it. A name that ends with `*` is a prefix. Each option may
-/// also start with `experimental-`.
+/// Pairs of an advice and the etcd options that it is for. A name that ends with `*` is a prefix.
+/// Each option may also start with `experimental-`.
 const ADVICE: &[(&str, &str)] = &[
     ("use --id, with a number", "name"),
     ("use --data-dir, which has the log too", "data-dir wal-dir"),
@@ -126,7 +126,7 @@ const ADVICE: &[(&str, &str)] = &[
     ),
 ];
 
-/// What replaces an option, which is given without the hyphens at its start.
+/// The advice on what replaces an etcd option. `option` has no leading hyphens.
 fn advice(option: &str) -> Option<&'static str> {
     let option = option.strip_prefix("experimental-").unwrap_or(option);
     let fits = |name: &str| match name.strip_suffix('*') {
@@ -137,14 +137,17 @@ fn advice(option: &str) -> Option<&'static str> {
     found.map(|(advice, _)| *advice)
 }
 
-/// The error for all options of etcd among these words, except for those that are `ours` too. It
-/// has no values, which may be secrets.
+/// The error message that names all etcd options among `words`, except those that raft-kv has too.
+/// It omits their values, which may be secrets.
 pub(crate) fn refusal(words: &[String], is_ours: impl Fn(&str) -> bool) -> Option<String> {
     let mut lines = Vec::new();
     for word in words.iter().filter(|word| word.starts_with('-')) {
         // etcd accepts one hyphen too. Names in a file have underscores.
-        let name = word.trim_start_matches('-').split('=').next()?;
-        let name = name.replace('_', "-");
+        let name = word
+            .trim_start_matches('-')
+            .split('=')
+            .next()?
+            .replace('_', "-");
         if let Some(advice) = advice(&name)
             && !is_ours(&name)
         {
@@ -161,8 +164,9 @@ pub(crate) fn refusal(words: &[String], is_ours: impl Fn(&str) -> bool) -> Optio
     Some(lines.join(". "))
 }
 
-/// A warning for each variable that sets an option of etcd. It has no value, which may be a secret.
-/// Kubernetes sets other variables that start with `ETCD_`, such as `ETCD_SERVICE_HOST`.
+/// A warning for each environment variable that sets an etcd option. It omits the value, which may
+/// be a secret. Other `ETCD_` variables get none: Kubernetes sets some, such as
+/// `ETCD_SERVICE_HOST`.
 pub(crate) fn warnings() -> impl Iterator<Item = String> {
     std::env::vars_os().filter_map(|(name, value)| {
         if value.is_empty() {

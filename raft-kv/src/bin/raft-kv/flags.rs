@@ -1,4 +1,4 @@
-//! The command line and the environment variables.
+//! The subcommands, flags and environment variables of the `raft-kv` binary.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -227,8 +227,8 @@ pub(crate) struct Flags {
     /// Directory for this node's data; created if it does not exist
     #[arg(long, value_name = "DIR", env = "RAFT_KV_DATA_DIR")]
     pub(crate) data_dir: Option<PathBuf>,
-    /// Initial members for bootstrapping a cluster, including this node. After the bootstrap, change
-    /// an entry to tell this node that the member has moved
+    /// Initial members for bootstrapping a cluster, including this node. After the bootstrap,
+    /// change an entry to tell this node that the member has moved
     #[arg(long, value_name = "ID=HOST:PORT,…", env = "RAFT_KV_CLUSTER")]
     pub(crate) cluster: Option<Addresses>,
     /// With an empty data directory, wait for `raft-cli member add`, and never bootstrap a new
@@ -243,49 +243,49 @@ pub(crate) struct Flags {
     #[arg(long, value_name = "HOST,…", env = "RAFT_KV_HTTP_HOSTS")]
     pub(crate) http_hosts: Option<String>,
     /// Minimum time without a leader before a follower starts an election
-    #[arg(long, value_name = "TIME", env = "RAFT_KV_ELECTION_TIMEOUT", default_value_t = Time(defaults().node.election_timeout))]
-    pub(crate) election_timeout: Time,
+    #[arg(long, value_name = "TIME", env = "RAFT_KV_ELECTION_TIMEOUT", default_value_t = DurationFlag(default_config().node.election_timeout))]
+    pub(crate) election_timeout: DurationFlag,
     /// Interval between heartbeats, at most a third of --election-timeout
-    #[arg(long, value_name = "TIME", env = "RAFT_KV_HEARTBEAT", default_value_t = Time(defaults().node.heartbeat))]
-    pub(crate) heartbeat: Time,
+    #[arg(long, value_name = "TIME", env = "RAFT_KV_HEARTBEAT", default_value_t = DurationFlag(default_config().node.heartbeat))]
+    pub(crate) heartbeat: DurationFlag,
     /// How long a restarted node waits for unreachable voters, which may have writes that its disk
     /// lost in a rollback. The time counts from when the other voters last heard them; 0s disables
     /// this protection [default: 5 times --election-timeout]
     #[arg(long, value_name = "TIME", env = "RAFT_KV_SURVEY_TIMEOUT")]
-    pub(crate) survey_timeout: Option<Time>,
+    pub(crate) survey_timeout: Option<DurationFlag>,
     /// How long a voter must be unreachable before a standby replaces it. The next replacement
     /// waits four times as long. Use less than 5m only in tests
-    #[arg(long, value_name = "TIME", env = "RAFT_KV_REPLACE_AFTER", default_value_t = Time(defaults().node.replace_after))]
-    pub(crate) replace_after: Time,
+    #[arg(long, value_name = "TIME", env = "RAFT_KV_REPLACE_AFTER", default_value_t = DurationFlag(default_config().node.replace_after))]
+    pub(crate) replace_after: DurationFlag,
     /// Readmit a node that returns with an empty data directory, once the member that it replaces
     /// has been unreachable for this long. Set it on all nodes [default: wait for
     /// `raft-cli member add`]
     #[arg(long, value_name = "TIME", env = "RAFT_KV_READMIT_AFTER")]
-    pub(crate) readmit_after: Option<Time>,
+    pub(crate) readmit_after: Option<DurationFlag>,
     /// Take a snapshot after this number of log entries
-    #[arg(long, value_name = "ENTRIES", env = "RAFT_KV_SNAPSHOT_EVERY", default_value_t = defaults().node.snapshot_every)]
+    #[arg(long, value_name = "ENTRIES", env = "RAFT_KV_SNAPSHOT_EVERY", default_value_t = default_config().node.snapshot_every)]
     pub(crate) snapshot_every: u64,
     /// Take a snapshot after about this many bytes of log entries
-    #[arg(long, value_name = "SIZE", env = "RAFT_KV_SNAPSHOT_BYTES", default_value_t = Size(defaults().node.snapshot_bytes as u64))]
-    pub(crate) snapshot_bytes: Size,
+    #[arg(long, value_name = "SIZE", env = "RAFT_KV_SNAPSHOT_BYTES", default_value_t = ByteSize(default_config().node.snapshot_bytes as u64))]
+    pub(crate) snapshot_bytes: ByteSize,
     /// Storage quota for all keys and values. Above it, puts are rejected, but deletes still work.
     /// 0 for no limit
-    #[arg(long, value_name = "SIZE", env = "RAFT_KV_STATE_MAX", default_value_t = Size(defaults().state_max))]
-    pub(crate) state_max: Size,
+    #[arg(long, value_name = "SIZE", env = "RAFT_KV_STATE_MAX", default_value_t = ByteSize(default_config().state_max))]
+    pub(crate) state_max: ByteSize,
     /// Memory limit for values of 512 bytes or more. Above it, the least recently written values
     /// are evicted, and read from disk
-    #[arg(long, value_name = "SIZE", env = "RAFT_KV_VALUE_MEMORY", default_value_t = Size(defaults().value_memory))]
-    pub(crate) value_memory: Size,
+    #[arg(long, value_name = "SIZE", env = "RAFT_KV_VALUE_MEMORY", default_value_t = ByteSize(default_config().value_memory))]
+    pub(crate) value_memory: ByteSize,
     /// Limit for the disk space of old revisions. Above it, the oldest are discarded even if they
     /// were not compacted. 0 to keep none on disk
-    #[arg(long, value_name = "SIZE", env = "RAFT_KV_HISTORY_MAX", default_value_t = Size(defaults().history_max))]
-    pub(crate) history_max: Size,
+    #[arg(long, value_name = "SIZE", env = "RAFT_KV_HISTORY_MAX", default_value_t = ByteSize(default_config().history_max))]
+    pub(crate) history_max: ByteSize,
     /// Interval between progress notifications on an idle watch, at most 10s
-    #[arg(long, value_name = "TIME", env = "RAFT_KV_WATCH_PROGRESS_NOTIFY_INTERVAL", default_value_t = Time(defaults().watch_progress_notify_interval))]
-    pub(crate) watch_progress_notify_interval: Time,
+    #[arg(long, value_name = "TIME", env = "RAFT_KV_WATCH_PROGRESS_NOTIFY_INTERVAL", default_value_t = DurationFlag(default_config().watch_progress_notify_interval))]
+    pub(crate) watch_progress_notify_interval: DurationFlag,
     /// Size of each segment of the write-ahead log; the first segments are smaller
-    #[arg(long, value_name = "SIZE", env = "RAFT_KV_SEGMENT_BYTES", default_value_t = Size(defaults().node.segment_bytes))]
-    pub(crate) segment_bytes: Size,
+    #[arg(long, value_name = "SIZE", env = "RAFT_KV_SEGMENT_BYTES", default_value_t = ByteSize(default_config().node.segment_bytes))]
+    pub(crate) segment_bytes: ByteSize,
     /// Format of log lines on standard error; RUST_LOG sets the level
     #[arg(
         long,
@@ -331,13 +331,13 @@ pub(crate) struct Flags {
     pub(crate) config: Option<PathBuf>,
 }
 
-/// The library's settings, for their defaults.
-fn defaults() -> ServerConfig {
+/// A `ServerConfig` from which the flags take their default values.
+fn default_config() -> ServerConfig {
     ServerConfig::joining(0, "", "")
 }
 
-/// Replaces the fields of the library's settings in a message by the options of the program:
-/// `` `data_dir` `` by `--data-dir`, or by `RAFT_KV_DATA_DIR` if that variable was `given`.
+/// Replaces the names of `ServerConfig` fields in a message by the binary's options:
+/// `` `data_dir` `` by `--data-dir`, or by `RAFT_KV_DATA_DIR` if the value came from that variable.
 pub(crate) fn with_options(message: &str, given: Option<&ArgMatches>) -> String {
     let serve = Flags::augment_args(clap::Command::new("serve"));
     let arguments = serve.get_arguments();
@@ -382,7 +382,7 @@ impl FromStr for Addresses {
     }
 }
 
-/// Splits a text such as `250ms`.
+/// Splits a text such as `64MiB` into its number and its unit.
 fn number_and_unit(text: &str) -> Option<(u64, &str)> {
     let unit = text.trim_start_matches(|c: char| c.is_ascii_digit());
     Some((text.strip_suffix(unit)?.parse().ok()?, unit.trim()))
@@ -390,9 +390,9 @@ fn number_and_unit(text: &str) -> Option<(u64, &str)> {
 
 /// A number of bytes: `4096`, `512KiB`, `64MiB` or `1GiB`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Size(pub(crate) u64);
+pub(crate) struct ByteSize(pub(crate) u64);
 
-/// Units in bytes, the largest first.
+/// The suffixes of sizes with their factors in bytes, the largest first.
 const UNITS: [(&str, u64); 4] = [
     ("GiB", 1 << 30),
     ("MiB", 1 << 20),
@@ -400,7 +400,7 @@ const UNITS: [(&str, u64); 4] = [
     ("", 1),
 ];
 
-impl FromStr for Size {
+impl FromStr for ByteSize {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
@@ -412,7 +412,7 @@ impl FromStr for Size {
     }
 }
 
-impl std::fmt::Display for Size {
+impl std::fmt::Display for ByteSize {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let fits = |(_, each): &&(&str, u64)| self.0 > 0 && self.0.is_multiple_of(*each);
         let (name, each) = UNITS.iter().find(fits).unwrap_or(&("", 1));
@@ -422,9 +422,9 @@ impl std::fmt::Display for Size {
 
 /// A duration, such as `250ms` or `1m30s`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Time(pub(crate) Duration);
+pub(crate) struct DurationFlag(pub(crate) Duration);
 
-impl FromStr for Time {
+impl FromStr for DurationFlag {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
@@ -434,7 +434,7 @@ impl FromStr for Time {
     }
 }
 
-impl std::fmt::Display for Time {
+impl std::fmt::Display for DurationFlag {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self.0.as_millis() {
             millis @ 1.. if millis.is_multiple_of(60_000) => write!(f, "{}m", millis / 60_000),

@@ -1,5 +1,5 @@
-//! What to type after an error that only this program can have. The advice that it shares with
-//! `raft-cli` is in [`raft_kv_command_line::advice`].
+//! Hints on what to run after an error that only the `raft-kv` binary can have. The advice that it
+//! shares with `raft-cli` is in [`raft_kv_command_line::advice`].
 
 use std::io;
 use std::path::Path;
@@ -13,7 +13,7 @@ use raft_node_replica::bootstrap::BootstrapError;
 
 const OWNER_HINT: &str = "if root has created the files of a service: chown -R raft-kv: /etc/raft-kv/tls /var/lib/raft-kv/node";
 
-/// For a node that has not started.
+/// The hint for a node that failed to start.
 pub(crate) fn for_start(error: &StartError) -> Option<String> {
     let StartError::Node(error) = error else {
         return None;
@@ -37,7 +37,7 @@ pub(crate) fn for_start(error: &StartError) -> Option<String> {
     }
 }
 
-/// For a node that has halted because of a split brain.
+/// The hint for a node that has halted because of a split brain.
 fn for_halt(data_dir: &Path) -> String {
     format!(
         "save its data with `raft-kv recover {} --out halted.snap`; then see \"Halted nodes\" in docs/operations/recovery.md",
@@ -60,7 +60,7 @@ fn is_permission_denied(error: &DirectoryError) -> bool {
     cause.kind() == io::ErrorKind::PermissionDenied
 }
 
-/// For a node that has stopped by itself.
+/// The hint for a node that has stopped because of an error.
 pub(crate) fn for_exit(exit: &Exit, data_dir: &Path) -> Option<String> {
     match exit {
         Exit::Fatal(Fatal::CannotBootstrap(error)) => for_bootstrap(error),
@@ -87,7 +87,7 @@ fn for_bootstrap(error: &BootstrapError) -> Option<String> {
     }
 }
 
-/// For the damage that `log verify` has found.
+/// The hint for the corruption that `raft-kv log verify` has found.
 pub(crate) fn for_damage(findings: &Findings) -> &'static str {
     if findings.is_restored_state_damaged {
         "check the disk, remove the directory, and run `raft-kv restore` again"

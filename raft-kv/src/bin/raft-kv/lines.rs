@@ -1,20 +1,20 @@
 //! Queues of lines, for files that may block the process: a terminal that Ctrl-S pauses, a pipe
 //! whose reader hangs, or a file on a disk that hangs.
 //!
-//! A node must not wait for them. So its lines are queued, and a thread writes them. Lines that do
-//! not fit into the queue are dropped and counted.
+//! A node must not wait for such a file. So its lines are queued, and a thread writes them. Lines
+//! that do not fit into the queue are dropped and counted.
 
 use std::io::{self, Write};
 use std::mem;
 use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-/// Limit on the size of a queue. It has room for thousands of lines.
+/// The capacity of a line queue in bytes, which is enough for thousands of lines.
 const QUEUE_BYTES_MAX: usize = 256 << 10;
-/// How long the process waits at its end until the last lines are written.
+/// How long the exiting process waits for the queued lines to be written.
 const LAST_LINES_MAX: Duration = Duration::from_secs(1);
 
-/// Lines that a thread writes.
+/// A bounded queue of output lines, which a background thread writes to a file.
 pub(crate) struct LineQueue {
     queued: Mutex<Queued>,
     /// Signals that lines were queued or written.
@@ -45,7 +45,7 @@ impl LineQueue {
         self.queued.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Queues lines that must not be dropped.
+    /// Queues lines that must not be dropped, even if they exceed the capacity.
     pub(crate) fn push_all(&self, lines: &[u8]) {
         self.queued().lines.extend_from_slice(lines);
         self.changed.notify_all();
@@ -54,7 +54,8 @@ impl LineQueue {
     /// Waits until all queued lines are written, for a second at most.
     pub(crate) fn flush(&self) {
         let unwritten = |queued: &mut Queued| queued.is_writing || !queued.lines.is_empty();
-        // After a panic in another thread, end without waiting.
+        // Ignore a poisoned lock: after a panic in another thread, the process exits without
+        // waiting.
         let _ = self
             .changed
             .wait_timeout_while(self.queued(), LAST_LINES_MAX, unwritten);
@@ -65,13 +66,15 @@ impl LineQueue {
     pub(crate) fn write_all(&self, mut write: impl FnMut(&[u8], u64)) {
         loop {
             let waiting = |queued: &mut Queued| queued.lines.is_empty();
-            let queued = self.changed.wait_while(self.queued(), waiting);
-            let mut queued = queued.unwrap_or_else(PoisonError::into_inner);
+            let mut queued = self
+                .changed
+                .wait_while(self.queued(), waiting)
+                .unwrap_or_else(PoisonError::into_inner);
 
             let lines = mem::take(&mut queued.lines);
             let dropped = mem::take(&mut queued.dropped);
             queued.is_writing = true;
-            // Unlocked first, because `write` may block.
+            // Release the lock first, because `write` may block.
             drop(queued);
 
             write(&lines, dropped);

@@ -1,4 +1,4 @@
-//! `raft-kv log`: shows and checks the log of a stopped node.
+//! `raft-kv log`: dumps and verifies the write-ahead log of a stopped node.
 
 mod entries;
 mod follow;
@@ -34,10 +34,10 @@ pub(crate) use follow::print_entries;
 /// How many bytes of entries are read at a time.
 const READ_BYTES: usize = 1 << 20;
 
-/// The hint if there is no log.
+/// The hint for a directory that contains no write-ahead log.
 const NO_LOG_HINT: &str = "give the --data-dir of a stopped node";
 
-/// Lists the entries of an intact log.
+/// Runs `raft-kv log dump`, which lists the entries of an intact log.
 pub(crate) fn dump(flags: &DumpFlags) -> Result<(), Failure> {
     let from = flags.from.unwrap_or(0);
     let to = flags.to.unwrap_or(u64::MAX);
@@ -89,7 +89,7 @@ fn records(
     })
 }
 
-/// A closed pipe is no failure.
+/// Converts an error of writing to standard output to a [`Failure`]. A broken pipe is ignored.
 fn printed(result: io::Result<()>) -> Result<(), Failure> {
     match result {
         Err(error) if error.kind() != io::ErrorKind::BrokenPipe => Err(Failure::new(
@@ -104,7 +104,7 @@ fn open(dir: &Path) -> Result<Inspection, Failure> {
     Inspection::open(dir).map_err(not_open)
 }
 
-/// The failure if a directory cannot be read.
+/// Converts an error of opening a data directory to a [`Failure`] with an exit status and a hint.
 pub(crate) fn not_open(error: InspectError) -> Failure {
     // A missing or empty directory is probably a wrong argument. A directory with other content, or
     // one in use, is a problem with the data.
@@ -141,7 +141,7 @@ pub(crate) fn not_open(error: InspectError) -> Failure {
     }
 }
 
-/// Checks all files.
+/// Runs `raft-kv log verify`, which checks all files of a data directory for corruption.
 pub(crate) fn verify(flags: &VerifyFlags) -> Result<(), Failure> {
     let inspection = open(&flags.dir)?;
     let format = flags.output;
@@ -182,13 +182,13 @@ pub(crate) fn verify(flags: &VerifyFlags) -> Result<(), Failure> {
 fn state_kind(dir: &Path) -> Option<StateKind> {
     let identity = match peek_identity(dir) {
         Ok(identity) => identity?,
-        // The segments have it too.
+        // The log segments also contain the directory's identity.
         Err(_) => Remains::scan(OsFiles, dir).ok()?.identity().to_vec(),
     };
     Some(wire::decode_identity(identity.into()).ok()?.kind)
 }
 
-/// Reports a log that would not open.
+/// Reports a log that cannot be opened. If it is corrupt, lists the other corrupt files too.
 fn unreadable(
     format: LogFormat,
     inspection: &Inspection,
@@ -212,14 +212,20 @@ fn unreadable(
     damaged(format, &findings, damage(error))
 }
 
-/// Reports all damaged files. `error` has the fields of the first.
+/// Reports all corrupt files. `error` has the JSON fields that describe the first of them.
 fn damaged(format: LogFormat, findings: &Findings, mut error: Value) -> Result<(), Failure> {
-    let all: Vec<_> = findings.files.iter().map(|it| it.what.as_str()).collect();
+    let all: Vec<_> = findings
+        .files
+        .iter()
+        .map(|file| file.what.as_str())
+        .collect();
     let count = counted(all.len(), "corrupt file");
     let message = format!("found {count}: {}", all.join("; "));
 
-    let files = findings.files.iter();
-    let files = files.map(|it| json!({ "kind": it.kind.name(), "name": it.name, "what": it.what }));
+    let files = findings
+        .files
+        .iter()
+        .map(|file| json!({ "kind": file.kind.name(), "name": file.name, "what": file.what }));
     if let Some(fields) = error.as_object_mut() {
         fields.insert("files".into(), files.collect());
     }
@@ -230,8 +236,8 @@ fn damaged(format: LogFormat, findings: &Findings, mut error: Value) -> Result<(
     })
 }
 
-/// Reports a directory that is damaged, or is not that of a node: with a line for programs, a
-/// message and an exit status.
+/// Reports a directory that is corrupt or does not belong to a node. Prints a line if the format is
+/// JSON, and returns the failure.
 fn refused(
     format: LogFormat,
     sound: bool,
@@ -246,7 +252,7 @@ fn refused(
     Err(Failure::new(EXIT_DATA, message))
 }
 
-/// The fields of an error.
+/// The JSON fields that describe why a log cannot be opened.
 fn damage(error: &OpenError) -> Value {
     match error {
         OpenError::Corrupt {
@@ -272,7 +278,8 @@ enum Unchecked {
     OtherRelease(String),
 }
 
-/// Checks an intact log like `serve`, and then the other files. Returns the summary too.
+/// Checks the content of an intact log as `serve` does, and then verifies the node's other files.
+/// Returns the summary line and the corruption that was found.
 fn node(
     verified: &mut Verified<OsFiles>,
     inspection: &Inspection,
@@ -313,8 +320,11 @@ fn node(
     })?;
 
     let log = IntactLog {
-        // A node writes the file some time after it has applied the first entry.
-        has_members: recovery.clean && disk.as_ref().is_some_and(|it| it.hard_state.commit.0 > 2),
+        // A node writes its members file some time after it has applied the first entry.
+        has_members: recovery.clean
+            && disk
+                .as_ref()
+                .is_some_and(|disk| disk.hard_state.commit.0 > 2),
         has_one_voter: disk.as_ref().is_some_and(FormedDisk::has_one_voter),
     };
 
@@ -328,7 +338,7 @@ fn node(
     Ok((summary, findings))
 }
 
-/// Fails with [`io::ErrorKind::Unsupported`] if a newer release has written the state in a snapshot.
+/// Fails with [`io::ErrorKind::Unsupported`] if a newer release has written a snapshot's state.
 fn check_versions(kind: StateKind, at: Index, state: &mut dyn io::Read) -> io::Result<()> {
     match kind {
         StateKind::Store => Store::new(Settings::default()).check_versions(at, state),
@@ -362,7 +372,7 @@ fn summary(
         snapshot.map(|id| json!({ "index": id.index, "term": id.term })),
     );
 
-    // This is the number of the next start.
+    // `recovery.boot` is the number of the next start.
     line.add("boots", recovery.boot - 1);
     line.add("segments", numbers(&verified.segments));
     line.add("segment_bytes", verified.bytes);
@@ -380,13 +390,13 @@ fn summary(
     line
 }
 
-/// Whether an identity belongs to another program, and not to any release of raft-kv.
+/// Whether a log's identity belongs to another application, and not to any release of raft-kv.
 fn is_foreign(identity: &[u8]) -> bool {
     let decoded = wire::decode_identity(identity.to_vec().into());
     decoded.is_err_and(|error| !raft_node_disk::is_other_version(&error))
 }
 
-/// Formats the identity of another program: as quoted text if it is printable, otherwise as hex.
+/// Formats the log identity of another application: as quoted text if it is printable, else as hex.
 fn foreign(identity: &[u8]) -> String {
     match std::str::from_utf8(identity) {
         Ok(text) if !text.chars().any(char::is_control) => format!("{text:?}"),
@@ -397,7 +407,7 @@ fn foreign(identity: &[u8]) -> String {
     }
 }
 
-/// The kind of line, and its fields in order.
+/// One line of output of `raft-kv log`: its kind, and its fields in order.
 pub(crate) struct Line {
     item: &'static str,
     fields: Vec<(&'static str, Value)>,
@@ -415,7 +425,7 @@ impl Line {
         self.fields.push((name, json!(value)));
     }
 
-    /// Prints the line. Text leaves out fields that are null.
+    /// Prints the line as text or JSON. The text format omits fields that are null.
     pub(crate) fn print(self, out: &mut impl Write, format: LogFormat) -> io::Result<()> {
         match format {
             LogFormat::Json => {
@@ -453,12 +463,12 @@ fn brief(value: &Value) -> String {
     escape_json(value.to_string())
 }
 
-/// A position in the log.
+/// Converts a position in the log to JSON: the segment number and the byte offset.
 fn position(position: Position) -> Value {
     json!({ "segment": position.segment, "offset": position.offset })
 }
 
-/// The first and the last number of a range. Null if it is empty.
+/// Converts a range to JSON with `first` and `last`, or to null if it is empty.
 fn numbers(numbers: &RangeInclusive<u64>) -> Value {
     if numbers.is_empty() {
         return Value::Null;

@@ -1,4 +1,4 @@
-//! The `raft-kv` program.
+//! The `raft-kv` binary.
 //!
 //! `serve` runs a node, and `check-config` shows its settings. `log` inspects the log of a stopped
 //! node. `restore` creates a new cluster from a backup, and `recover` creates a backup from stopped
@@ -37,14 +37,15 @@ use system::StopSignals;
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
-/// Wrong options or configuration.
+/// The exit status for invalid options or an invalid configuration.
 const EXIT_USAGE: u8 = 2;
-/// The data directory is damaged, in use, not writable, halted, or belongs to another node.
+/// The exit status if the data directory is corrupt, in use, not writable, halted, or belongs to
+/// another node.
 const EXIT_DATA: u8 = 3;
-/// Any other error.
+/// The exit status for errors that concern neither the options nor the data directory.
 const EXIT_OTHER: u8 = 1;
 
-/// An error, and the exit status.
+/// An error that ends the process: the exit status, a message, and an optional hint.
 #[derive(Debug)]
 struct Failure {
     status: u8,
@@ -65,7 +66,7 @@ impl Failure {
 fn main() -> ExitCode {
     match system::with_large_stack(run) {
         Ok(()) => {
-            // Other threads write these lines.
+            // Wait for the background threads that write the queued log lines and audit records.
             stderr::LINES.flush();
             audit_log::LINES.flush();
             ExitCode::SUCCESS
@@ -135,15 +136,15 @@ fn run() -> Result<(), Failure> {
     }
 }
 
-/// Warns about the variables of etcd, where there is no log.
+/// Warns about etcd's environment variables directly on standard error, when logging is not set up.
 fn warn_about_etcd() {
     for warning in etcd_options::warnings() {
         let _ = writeln!(std::io::stderr(), "warning: {warning}");
     }
 }
 
-/// The error if the parser has stopped at an unknown option, and there are options of etcd. It
-/// names all of them, also those that the parser has not reached.
+/// The error message if the parser has stopped at an unknown option, and the command line has
+/// options of etcd. It names all of etcd's options, also those that the parser has not reached.
 fn about_etcd(error: &clap::Error, command: &str) -> Option<String> {
     let replaces_etcd = ["raft-kv", "raft-kv serve", "raft-kv check-config"].contains(&command);
     if error.kind() != ErrorKind::UnknownArgument || !replaces_etcd {
@@ -151,13 +152,17 @@ fn about_etcd(error: &clap::Error, command: &str) -> Option<String> {
     }
 
     let words = std::env::args_os().map(|word| word.to_string_lossy().into_owned());
-    // This one may come from the file.
+    // The unknown option may come from the configuration file instead of the command line.
     let unknown = error.get(ContextKind::InvalidArg).map(ToString::to_string);
     let words: Vec<_> = words.chain(unknown).collect();
 
     let root = Cli::command();
     let serve = root.find_subcommand("serve")?;
-    let is_ours = |name: &str| serve.get_arguments().any(|it| it.get_long() == Some(name));
+    let is_ours = |name: &str| {
+        serve
+            .get_arguments()
+            .any(|option| option.get_long() == Some(name))
+    };
     etcd_options::refusal(&words, is_ours)
 }
 
@@ -183,10 +188,13 @@ fn wrong_usage(error: &clap::Error) -> Failure {
 
     let text = error.to_string();
     let mut parts = text.split("\n\n");
-    let message = parts.next().unwrap_or_default().trim();
-    let message = message.trim_start_matches("error: ");
+    let message = parts
+        .next()
+        .unwrap_or_default()
+        .trim()
+        .trim_start_matches("error: ");
 
-    // For example, the right spelling.
+    // clap's tips, such as the correct spelling of an option, become the hint.
     let tips = parts.next().into_iter().flat_map(str::lines);
     let hint = tips
         .filter_map(|line| line.trim().strip_prefix("tip: "))
@@ -199,7 +207,7 @@ fn wrong_usage(error: &clap::Error) -> Failure {
     }
 }
 
-/// The command on the command line, as far as its words are valid.
+/// The path of subcommands on the command line, such as `raft-kv log dump`, as far as it is valid.
 fn command_given() -> String {
     let root = Cli::command();
     let mut path = root.get_name().to_owned();
@@ -214,9 +222,8 @@ fn command_given() -> String {
     path
 }
 
-/// From now on, SIGINT and SIGTERM end the process with the status 128 + N. Before that, `clean`
-/// cleans up, and returns a message about what is left. SIGHUP is not handled, so that `nohup`
-/// works.
+/// Makes SIGINT and SIGTERM end the process with the status 128 + N. `clean_up` runs first, and
+/// returns a message about what is left. SIGHUP is not handled, so that `nohup` works.
 pub(crate) fn exit_on_signal(
     clean: impl FnOnce() -> String + Send + 'static,
 ) -> Result<(), Failure> {

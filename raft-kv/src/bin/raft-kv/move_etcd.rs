@@ -1,4 +1,4 @@
-//! `raft-kv from-etcd` and `raft-kv to-etcd`.
+//! `raft-kv from-etcd` and `raft-kv to-etcd`: migration between an etcd cluster and a backup.
 
 use std::fmt;
 use std::io::Write;
@@ -115,7 +115,7 @@ struct EtcdFlags {
 }
 
 impl fmt::Debug for EtcdFlags {
-    /// Leaves out the secrets.
+    /// Omits all fields, because they include passwords and tokens.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("EtcdFlags").finish_non_exhaustive()
     }
@@ -129,11 +129,12 @@ impl EtcdFlags {
             return Err(Failure::new(EXIT_USAGE, message));
         }
 
-        let urls = self.urls.or(self.endpoints);
-        let urls = urls.as_deref().unwrap_or("127.0.0.1:2379");
+        let given_urls = self.urls.or(self.endpoints);
+        let urls = given_urls.as_deref().unwrap_or("127.0.0.1:2379");
         let mut options = EtcdOptions::new(urls.split(',').map(str::to_owned).collect());
 
-        // Limits that suit one request of etcdctl are too short for a move.
+        // Never shorten the default timeouts: values that suit etcdctl are too short for a
+        // migration.
         let at_least = |least, given: Option<Duration>| given.unwrap_or_default().max(least);
         options.ca = self.cacert;
         options.certificate = self.cert.zip(self.key);
@@ -172,7 +173,7 @@ pub(crate) fn run_from_etcd(flags: FromEtcdFlags) -> Result<(), Failure> {
 
     let part = BackupWriter::part_of(out);
     exit_on_signal(move || {
-        // This fails if there is no file yet.
+        // Ignore the error if the partial backup file does not exist yet.
         let _ = part.map(std::fs::remove_file);
         "nothing was written, and etcd is unchanged".into()
     })?;
@@ -189,7 +190,7 @@ pub(crate) fn run_from_etcd(flags: FromEtcdFlags) -> Result<(), Failure> {
     } else {
         users_summary(&users)
     };
-    // A restored cluster would refuse new keys at once, or soon.
+    // Near the default storage quota, a restored cluster would soon reject new keys.
     if moved.state_bytes > ServerConfig::joining(0, "", "").state_max / 2 {
         let size = bytes_text(moved.state_bytes);
         text += &format!("the data takes {size}: start the nodes with a --state-max well above\n");
@@ -221,9 +222,10 @@ pub(crate) fn run_to_etcd(flags: ToEtcdFlags) -> Result<(), Failure> {
 }
 
 fn run<T>(moving: impl Future<Output = Result<T, MoveError>>) -> Result<T, Failure> {
-    let mut runtime = tokio::runtime::Builder::new_current_thread();
-    let runtime = runtime.enable_all().build();
-    let runtime = runtime.map_err(|error| Failure::new(EXIT_OTHER, error.to_string()))?;
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()
+        .map_err(|error| Failure::new(EXIT_OTHER, error.to_string()))?;
     runtime.block_on(moving).map_err(|error| {
         let status = match &error {
             MoveError::Usage(_) | MoveError::NotEmpty { .. } | MoveError::LowerRevision { .. } => {
@@ -260,7 +262,7 @@ fn summary(moved: &Moved) -> String {
     text
 }
 
-/// Says what was copied, and what an operator has to do before clients can log in.
+/// Describes the copied users and roles, and what an operator must do before clients can log in.
 fn users_summary(
     CopiedUsers {
         access, left_out, ..

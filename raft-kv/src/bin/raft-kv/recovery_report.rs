@@ -129,8 +129,9 @@ fn lost_keys(out: &mut dyn Write, lost: &LostKeys) -> io::Result<()> {
 
     for (from, to) in lost.ranges.iter().filter_map(KeyRange::bounds) {
         // The range begins directly after a key that was saved.
-        let after = from.strip_suffix(&[0]).map(<[u8]>::escape_ascii);
-        let after = after.map(|key| format!(" after \"{key}\""));
+        let after = from
+            .strip_suffix(&[0])
+            .map(|key| format!(" after \"{}\"", key.escape_ascii()));
         let before = to.map(|key| format!(" before \"{}\"", key.escape_ascii()));
         let bounds: Vec<String> = after.into_iter().chain(before).collect();
         if !bounds.is_empty() {
@@ -194,10 +195,15 @@ fn older_state(out: &mut dyn Write, older: &OlderState) -> io::Result<()> {
     Ok(())
 }
 
-/// The voters whose logs have an unknown end, and those whose directories were not used.
+/// The ids of the voters whose logs have an unknown end, and of those whose directories were not
+/// used.
 fn damaged_and_absent(recovered: &Recovered) -> (Vec<u64>, Vec<u64>) {
     let candidates = &recovered.report.candidates;
-    let is_given = |member: &_| candidates.iter().any(|it| it.member == Some(*member));
+    let is_given = |member: &_| {
+        candidates
+            .iter()
+            .any(|candidate| candidate.member == Some(*member))
+    };
     let (damaged, absent): (Vec<_>, Vec<_>) = recovered.report.missing().partition(is_given);
     let nodes = |members: Vec<MemberId>| members.iter().map(|member| member.node.0).collect();
     (nodes(damaged), nodes(absent))
@@ -264,24 +270,29 @@ pub(crate) fn json(flags: &RecoverFlags, recovered: &Recovered) -> Value {
         } = candidate;
         json!({
             "data_dir": dir.display().to_string(),
-            "id": member.map(|it| it.node.0),
-            // As text, because many programs read numbers of this size inexactly.
-            "incarnation": member.map(|it| format!("{:016x}", it.incarnation.0)),
-            "last_index": last.map(|it| it.index.0),
-            "last_term": last.map(|it| it.term.0),
+            "id": member.map(|member| member.node.0),
+            // Write the incarnation as text, because many JSON parsers round 64-bit numbers.
+            "incarnation": member.map(|member| format!("{:016x}", member.incarnation.0)),
+            "last_index": last.map(|last| last.index.0),
+            "last_term": last.map(|last| last.term.0),
             "incomplete_write": has_incomplete_write,
-            "member": member.is_some_and(|it| recovered.report.membership.contains(it)),
+            "member": member.is_some_and(|id| recovered.report.membership.contains(id)),
         })
     });
-    let unused = recovered.report.unused.iter();
-    let unused =
-        unused.map(|it| json!({ "path": it.path.display().to_string(), "reason": it.why }));
-    let corrected = recovered.report.corrected.iter();
-    let corrected =
-        corrected.map(|it| json!({ "file": it.file.display().to_string(), "offset": it.offset }));
+    let unused = recovered
+        .report
+        .unused
+        .iter()
+        .map(|file| json!({ "path": file.path.display().to_string(), "reason": file.why }));
+    let corrected = recovered
+        .report
+        .corrected
+        .iter()
+        .map(|bit| json!({ "file": bit.file.display().to_string(), "offset": bit.offset }));
 
     let lost = &recovered.lost;
-    let keys = |keys: &[Bytes]| Vec::from_iter(keys.iter().map(|it| it.escape_ascii().to_string()));
+    let keys =
+        |keys: &[Bytes]| Vec::from_iter(keys.iter().map(|key| key.escape_ascii().to_string()));
     let (damaged, absent) = damaged_and_absent(recovered);
     json!({
         "file": flags.out.display().to_string(),
@@ -340,7 +351,7 @@ pub(crate) fn summary(out: &mut dyn Write, summary: &Summary) -> io::Result<()> 
     writeln!(out, "{bytes} bytes, state hash {state_hash:016x}")
 }
 
-/// The fields of `raft-cli -o json snapshot verify`.
+/// The summary of a backup as JSON, with the same fields as `raft-cli -o json snapshot verify`.
 pub(crate) fn summary_json(summary: &Summary) -> Value {
     json!({
         "cluster": summary.cluster.to_string(),

@@ -42,24 +42,24 @@ pub(crate) fn serve(settings: Settings) -> Result<(), Failure> {
     result
 }
 
-/// Fails as [`serve`] would, as far as that is known without the port and the data directory.
+/// Runs those startup checks of [`serve`] that need neither the port nor the data directory.
 pub(crate) fn check(settings: &Settings) -> Result<(), Failure> {
     let checked = runtime()?.block_on(settings.server.node.check());
     checked.map_err(|error| not_started(&NodeStartError::Config(error).into(), &settings.given))
 }
 
 fn runtime() -> Result<tokio::runtime::Runtime, Failure> {
-    let built = tokio::runtime::Builder::new_current_thread()
+    tokio::runtime::Builder::new_current_thread()
         .enable_all()
-        .build();
-    built.map_err(|error| Failure::new(EXIT_OTHER, format!("cannot start threads: {error}")))
+        .build()
+        .map_err(|error| Failure::new(EXIT_OTHER, format!("cannot start threads: {error}")))
 }
 
 async fn run(settings: Settings) -> Result<(), Failure> {
     // Handle signals before anything that takes long, so that none is lost.
     let unable = |error| Failure::new(EXIT_OTHER, format!("cannot receive signals: {error}"));
     let mut stop_signals = StopSignals::catch().map_err(unable)?;
-    // Without certificates, the signal keeps its effect, so that a terminal that closes ends the
+    // Without certificates, SIGHUP keeps its default effect, so that closing the terminal ends the
     // node. A service has no terminal, and must survive `systemctl reload`.
     let reloads =
         settings.server.node.tls_dir.is_some() || std::env::var_os("NOTIFY_SOCKET").is_some();
@@ -94,7 +94,8 @@ async fn run(settings: Settings) -> Result<(), Failure> {
             (name, _) = stop_signals.next() => Some(name),
             () = &mut stdin_ended, if !stopping => None,
             () = received(&mut hangup) => {
-                // The disk may hang, and the node must still react to signals.
+                // Reload in a task, because the disk may hang, and the node must still react to
+                // signals.
                 let server = server.clone();
                 tokio::spawn(async move { server.reload_certificates().await });
                 continue;
@@ -135,7 +136,7 @@ async fn run(settings: Settings) -> Result<(), Failure> {
     }
 }
 
-/// Waits for a signal. Waits forever without one.
+/// Waits for the reload signal, or forever if `signal` is None.
 async fn received(signal: &mut Option<ReloadSignal>) {
     match signal {
         Some(signal) => signal.next().await,
@@ -152,7 +153,7 @@ fn not_started(error: &StartError, given: &ArgMatches) -> Failure {
 }
 
 fn start_status(error: &StartError) -> u8 {
-    // Otherwise, a setting of the store is invalid.
+    // The only other start error is an invalid setting of the store.
     let StartError::Node(error) = error else {
         return EXIT_USAGE;
     };
@@ -185,7 +186,7 @@ fn exit_status(exit: &Exit) -> u8 {
     }
 }
 
-/// Waits until standard input is closed. Waits forever if that is not `wanted`.
+/// Waits until standard input is closed, or forever if `is_enabled` is false.
 async fn stdin_ended(wanted: bool) {
     if !wanted {
         return std::future::pending().await;
@@ -201,8 +202,9 @@ async fn stdin_ended(wanted: bool) {
     let _ = ended.await;
 }
 
-/// Lets a level for `raft_kv` cover the whole server. Targets are prefixes, so it covers the crates
-/// of the store already. A level that is given for `raft_node` comes later, and takes precedence.
+/// Extends a RUST_LOG level for `raft_kv` to the `raft_node` crates. Targets are prefixes, so it
+/// covers the crates of the store already. An explicit level for `raft_node` comes later, and takes
+/// precedence.
 fn with_node_crates(levels: &str) -> String {
     let mut all = Vec::new();
     for directive in levels.split(',') {
@@ -219,7 +221,7 @@ fn with_node_crates(levels: &str) -> String {
 
 /// Applies the levels of RUST_LOG on top of the default ones.
 fn log_filter(levels: &str) -> Result<Targets, ParseError> {
-    // Each client can cause warnings of the HTTP/2 library, as many as it likes.
+    // Hide the warnings of the HTTP/2 library, because any client can cause any number of them.
     let levels = format!("h2=error,{}", with_node_crates(levels.trim_matches(',')));
     let mut filter: Targets = levels.trim_end_matches(',').parse()?;
 
@@ -265,8 +267,11 @@ fn start_log(settings: &Settings) -> Result<(), Failure> {
         } else {
             LevelFilter::INFO
         };
-        let records = lines().with_writer(|| &audit_log::LINES).json();
-        let records = records.flatten_event(true).with_level(false);
+        let records = lines()
+            .with_writer(|| &audit_log::LINES)
+            .json()
+            .flatten_event(true)
+            .with_level(false);
         let only_audit = Targets::new().with_target(AUDIT, level);
         layers.push(records.with_target(false).with_filter(only_audit).boxed());
     }

@@ -23,7 +23,7 @@ pub(crate) struct Settings {
     pub(crate) audit_keys: bool,
     pub(crate) print_entries: bool,
     pub(crate) exit_with_stdin: bool,
-    /// All options, with the file's as defaults.
+    /// All parsed options, with the values of the configuration file as their defaults.
     pub(crate) given: ArgMatches,
     file: Table,
 }
@@ -33,12 +33,12 @@ impl Settings {
     ///
     /// The error says what is wrong and what to do.
     pub(crate) fn gather() -> Result<Self, Failure> {
-        // The subcommand takes the place of the program's name.
+        // Skip the binary's name, so that the parser sees the subcommand in that position.
         let words: Vec<_> = std::env::args_os().skip(1).collect();
         let parse = |serve| environment::parse(serve, &words).map_err(|error| wrong_usage(&error));
         let serve = Flags::augment_args(Command::new("serve"));
 
-        // The first time, this is only needed to find the file.
+        // Parse once to find the configuration file, and again with its values as defaults.
         let mut given = parse(serve.clone())?;
         let mut file = Table::new();
         if let Some(path) = given.get_one::<PathBuf>("config") {
@@ -82,8 +82,8 @@ fn read(path: &Path) -> Result<Table, String> {
 
 /// Replaces the defaults of the options by the values in a file.
 fn with_defaults(mut serve: Command, file: &Table) -> Result<Command, clap::Error> {
-    // Each line of the file is checked like an option. But a switch has a value there, and names
-    // have no hyphens.
+    // Check each line of the file like an option. In the file, a switch has a value, and names have
+    // underscores instead of hyphens.
     let options = serve
         .get_arguments()
         .filter(|option| option.get_id() != "config");
@@ -109,7 +109,8 @@ fn with_defaults(mut serve: Command, file: &Table) -> Result<Command, clap::Erro
     Ok(serve)
 }
 
-/// The failure for an error in the file.
+/// Converts a parse error for a line of the configuration file to a [`Failure`] that names the
+/// file.
 fn wrong_line(path: &Path, error: &clap::Error) -> Failure {
     let failure = wrong_usage(error);
     let without_hyphens = |text: String| text.replace("'--", "'");
@@ -170,7 +171,7 @@ fn server(flags: Flags) -> Result<ServerConfig, Failure> {
     Ok(server)
 }
 
-/// The error if options are missing. It names all of them at once.
+/// The failure that lists all missing required options at once.
 fn missing(flags: &Flags) -> Failure {
     let mut missing = Vec::new();
     if flags.id.is_none() {
@@ -183,7 +184,7 @@ fn missing(flags: &Flags) -> Failure {
         missing.push("--cluster or RAFT_KV_CLUSTER, the members of a new cluster (or --listen, if the node joins one or has been in one)");
     }
 
-    // A command line that works on one machine.
+    // The hint is an example command line that works on a single machine.
     let example = if flags.join {
         "raft-kv serve --id 4 --data-dir data/4 --join --listen 127.0.0.1:7104"
     } else {
@@ -210,7 +211,8 @@ fn check(server: &ServerConfig) -> Result<(), String> {
 }
 
 impl fmt::Display for Settings {
-    /// Prints a file for `--config`, with comments about the sources.
+    /// Formats the settings as a TOML file for `--config`. A comment names the source of each
+    /// value.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let serve = Flags::augment_args(Command::new("serve"));
         let names = serve.get_arguments().map(|option| option.get_id().as_str());

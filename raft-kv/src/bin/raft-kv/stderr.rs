@@ -1,5 +1,5 @@
-//! Standard error. A node queues its lines. Short commands do not need this, because their output
-//! must be complete.
+//! Writes to standard error. A node queues its log lines, and drops them rather than block. Short
+//! commands write directly, because their output must be complete.
 
 use std::backtrace::{Backtrace, BacktraceStatus};
 use std::io::{self, Write};
@@ -10,18 +10,19 @@ use tracing::error;
 
 use crate::lines::LineQueue;
 
-/// The lines of a node.
+/// The queue of log lines that are not yet written to standard error.
 pub(crate) static LINES: LineQueue = LineQueue::new();
 static IS_QUEUED: AtomicBool = AtomicBool::new(false);
 
-/// Queues all lines from now on, so that this process does not wait for a reader.
+/// Starts the thread that writes queued lines, so that a slow reader of standard error cannot block
+/// the process.
 pub(crate) fn queue_lines() -> io::Result<()> {
     thread::Builder::new()
         .name("stderr".into())
         .spawn(|| LINES.write_all(write))?;
     IS_QUEUED.store(true, Ordering::Relaxed);
 
-    // The default hook would block, but a node that panics must end.
+    // The default panic hook could block on standard error, but a node that panics must exit.
     panic::set_hook(Box::new(|panic| {
         let name = thread::current().name().unwrap_or("?").to_owned();
         let trace = Backtrace::capture();
@@ -35,15 +36,15 @@ pub(crate) fn queue_lines() -> io::Result<()> {
 
 fn write(lines: &[u8], dropped: u64) {
     if dropped > 0 {
-        // Report this after the lines that were taken, which are older. It is an error, so that it
-        // is shown at every level of RUST_LOG.
+        // This log line is queued, so it appears after `lines`, which are older. Its level is
+        // error, so that every level of RUST_LOG shows it.
         error!(
             dropped,
             "log lines were dropped, because standard error was not read"
         );
     }
 
-    // This fails if standard error is closed.
+    // Ignore the error if standard error is closed.
     let _ = io::stderr().write_all(lines);
 }
 
@@ -54,7 +55,7 @@ pub(crate) fn write_last(lines: &str) {
         LINES.push_all(lines.as_bytes());
         LINES.flush();
     } else {
-        // This fails if standard error is closed.
+        // Ignore the error if standard error is closed.
         let _ = io::stderr().write_all(lines.as_bytes());
     }
 }

@@ -41,15 +41,16 @@ impl Supervisor {
         }
     }
 
-    /// Reports when the node is ready, and each change of its status. Resets the watchdog while the
-    /// node's loop works.
+    /// Tells the supervisor when the node is ready, and each change of its status. Resets the
+    /// watchdog while the node loop is live.
     pub(crate) async fn inform(&self, node: &Server, survey_timeout: Duration) {
         if self.0.is_none() {
             return;
         }
 
-        // A rolling restart stops the next node now, so this one must count towards a quorum. But
-        // do not wait for other nodes for ever: they may be started only after this one is ready.
+        // After `READY=1`, a rolling restart stops the next node, so this node must count towards a
+        // quorum by then. But limit the wait: the other nodes may be started only after this one is
+        // ready.
         let survey = async {
             while node.awaits_voters().await {
                 sleep(SURVEY_EVERY).await;

@@ -1,4 +1,4 @@
-//! Sets of keys, made of the ranges of grants.
+//! Interval sets of the keys that grants cover, to check the permissions of a request quickly.
 
 use std::cmp::Ordering;
 
@@ -8,14 +8,14 @@ use raft_kv_api::range_ends::{End, RangeEnds, range_ends};
 
 use crate::leases::LeaseKeys;
 
-/// The keys from the first (inclusive) to the second (exclusive). Without a second, to the last
-/// key.
+/// A range of keys: its inclusive start and its exclusive end. Without an end, the range is
+/// unbounded.
 type Interval = (Bytes, Option<Bytes>);
 
-/// The keys of some grants.
+/// The union of the key ranges of several grants.
 #[derive(Debug, Default)]
 pub(super) struct KeySet {
-    /// In ascending order, with at least one key between two of them.
+    /// The disjoint intervals in ascending order, with at least one key between any two of them.
     intervals: Vec<Interval>,
 }
 
@@ -26,13 +26,13 @@ impl KeySet {
             (Bytes::copy_from_slice(ends.from), to)
         };
         let mut all: Vec<Interval> = ranges.filter_map(range_ends).map(owned).collect();
-        // Sorted by their starts, so that each interval can only touch the last one.
+        // Sort the intervals by their starts, so that each can only touch the last merged interval.
         all.sort_unstable();
 
         let mut intervals: Vec<Interval> = Vec::with_capacity(all.len());
         for (from, to) in all {
             match intervals.last_mut() {
-                // They overlap, or no key is between them.
+                // The two intervals overlap, or no key is between them.
                 Some((_, last)) if last.as_ref().is_none_or(|last| from <= *last) => {
                     // No end means that the interval reaches to the last key, so nothing can extend
                     // it.
@@ -46,8 +46,8 @@ impl KeySet {
         Self { intervals }
     }
 
-    /// The end of the interval that contains a key. None if none does, and `Some(None)` if it
-    /// extends to the last key.
+    /// The end of the interval that contains a key. `None` if no interval contains it, and
+    /// `Some(None)` if the interval is unbounded.
     fn end_after(&self, key: &[u8]) -> Option<Option<&Bytes>> {
         let after = self.intervals.partition_point(|(from, _)| **from <= *key);
         let (_, to) = self.intervals.get(after.checked_sub(1)?)?;
@@ -63,10 +63,10 @@ pub(super) fn have_all<'a>(
     sets: impl Iterator<Item = &'a KeySet> + Clone,
     range: Option<RangeEnds<'a>>,
 ) -> bool {
-    // No key can be in the range.
+    // An empty range needs no permission.
     let Some(range) = range else { return true };
 
-    // All keys of the range before this one are in the sets.
+    // The sets cover all keys of the range that are lower than this key.
     let mut next = range.from;
     loop {
         let end = match furthest_end(sets.clone(), next) {
@@ -81,7 +81,7 @@ pub(super) fn have_all<'a>(
     }
 }
 
-/// Whether each of these keys is in at least one of the sets. The time depends on the number of
+/// Whether each key of a lease is in at least one of the sets. The time depends on the number of
 /// intervals, and hardly on the number of keys.
 pub(super) fn have_each<'a>(
     sets: impl Iterator<Item = &'a KeySet> + Clone,
@@ -107,7 +107,7 @@ fn furthest_end<'a>(
     let mut furthest = None;
     for set in sets {
         match set.end_after(key) {
-            // Returned at once, because `max` takes `None` for the lowest end.
+            // Return an unbounded end at once, because `max` treats `None` as the lowest end.
             Some(None) => return Some(None),
             end => furthest = furthest.max(end),
         }
@@ -122,8 +122,8 @@ mod tests {
     use super::*;
     use crate::leases::{Lease, Leases};
 
-    /// The bytes of the ranges. The next higher one of each is in `ALL_BYTES` too, so that the end
-    /// of every range is among the compared keys.
+    /// The bytes from which the test builds ranges. The successor of each is in `ALL_BYTES` too, so
+    /// that the end of every range is among the compared keys.
     const RANGE_BYTES: [u8; 4] = [0, 1, 0xfe, 0xff];
     const ALL_BYTES: [u8; 5] = [0, 1, 2, 0xfe, 0xff];
 
@@ -132,7 +132,8 @@ mod tests {
         prop::collection::vec(byte, 0..=2).prop_map(Bytes::from)
     }
 
-    /// Ranges of all kinds. Their ends may be empty, equal to the start, or before it.
+    /// Generates key ranges of all kinds. Their ends may be empty, equal to the start, or before
+    /// it.
     fn range() -> impl Strategy<Value = KeyRange> {
         prop_oneof![
             text().prop_map(KeyRange::Key),
@@ -161,12 +162,12 @@ mod tests {
             ..Default::default()
         })]
 
-        /// etcd CVE-2026-73499: a watch "from this key on" passed with a right to one key. The
-        /// model asks for each key whether a grant has it.
+        /// etcd CVE-2026-73499: a watch "from this key on" passed with a permission for one key.
+        /// The model checks for each key whether a grant covers it.
         #[test]
         #[ignore = "slow; use cargo xtask test"]
         fn a_range_is_allowed_exactly_if_every_key_in_it_is(
-            // Those of a user and of the user's roles.
+            // The grants of a user and of each of the user's roles.
             grants in prop::collection::vec(prop::collection::vec(range(), 0..3), 0..4),
             asked in range(),
         ) {

@@ -1,19 +1,21 @@
-//! Access control: who may do what.
+//! Role-based access control (RBAC): checks the permissions of users.
 //!
-//! Users, their rights and their tokens are one replicated document,
-//! [`Access`](raft_kv_api::access::Access). While it is open, everyone may do everything, except
-//! change the document. Once it is closed, everyone may do only what the document allows.
+//! Users, their permissions and their tokens are one replicated document,
+//! [`Access`](raft_kv_api::access::Access). While authentication is disabled, every client has full
+//! access, but only admins may change the document. Once it is enabled, clients have only the
+//! permissions in the document.
 //!
-//! - [`need`] lists what each request needs, in exhaustive matches.
-//! - [`Rules`] is the document in a form that is fast to check.
+//! - [`required_permissions`] lists the permissions that each request requires, in exhaustive
+//!   matches.
+//! - [`AccessRules`] is the document in a form that is fast to check.
 //!
-//! `Rules::authorize` compares the two. These functions call it:
+//! `AccessRules::authorize` compares the two. These functions call it:
 //!
 //! - `Store::execute_for`, when a replica applies a command. So the document as of that log entry
 //!   counts, and all replicas decide the same.
-//! - On a node, `read_store` and `Watchers::begin`, against the state that answers.
-//! - On a node, `Admission::authorize`, when a request arrives. It refuses early what would fail
-//!   later.
+//! - On a node, `read_store` and `Watchers::begin`, against the state that serves the request.
+//! - On a node, `Admission::authorize`, when a request arrives. It rejects early a request that
+//!   would fail later.
 
 mod key_set;
 pub mod need;

@@ -1,8 +1,9 @@
-//! What each request needs. The matches are exhaustive, and name every field of a command. So a new
-//! kind of request, or a new field, does not compile until somebody has decided what it needs.
+//! Lists the permissions that each request requires. The matches are exhaustive, and name every
+//! field of a command. So a new kind of request, or a new field, does not compile until its
+//! permissions are decided.
 //!
-//! A transaction needs everything that its conditions and both of its branches need. Otherwise its
-//! result would tell which branch ran.
+//! A transaction requires the permissions of its conditions and of both branches. Otherwise its
+//! result would reveal which branch ran.
 
 use bytes::Bytes;
 use raft_kv_api::access::Denied;
@@ -13,34 +14,34 @@ use raft_kv_api::{
 
 pub use crate::leases::LeaseKeys;
 
-/// Something that a user needs for a request.
+/// A permission or an identity that a request requires of its user.
 #[derive(Clone, Copy, Debug)]
 pub enum Need<'a> {
-    /// To be a known user.
+    /// The user must be defined in the access document.
     KnownUser,
-    /// The right to read all of these keys.
+    /// The user must have read permission for all of these keys.
     Read(Keys<'a>),
-    /// The right to write all of these keys.
+    /// The user must have write permission for all of these keys.
     Write(Keys<'a>),
-    /// To own the lease.
+    /// The user must own the lease.
     Lease(LeaseId),
-    /// The right to write all keys that are bound to the lease. The rights may have changed since
-    /// they were bound.
+    /// The user must have write permission for all keys that are bound to the lease. The
+    /// permissions may have changed since the keys were bound.
     KeysOfLease(LeaseId, LeaseKeys<'a>),
-    /// To be an admin, or the user `backup` with the right to read all keys.
+    /// The user must be an admin, or the user `backup` with read permission for all keys.
     Backup,
-    /// To be an admin.
+    /// The user must be an admin.
     Admin,
-    /// To be an admin, even while access is open.
+    /// The user must be an admin, even while authentication is disabled.
     ChangeAccess,
-    /// To be the leader, which proposes the command by itself.
+    /// The leader must have proposed the command by itself, without a user.
     Leader,
 }
 
-/// The keys that a request is about.
+/// The keys that a request reads or writes.
 #[derive(Clone, Copy, Debug)]
 pub enum Keys<'a> {
-    /// One key.
+    /// A single key.
     One(&'a Bytes),
     /// All keys of a range.
     Range(&'a KeyRange),
@@ -55,10 +56,10 @@ impl Keys<'_> {
     }
 }
 
-/// Checks one need.
+/// A callback that checks whether the user meets one requirement.
 pub type Check<'c, 'a> = &'c mut dyn FnMut(Need<'a>) -> Result<(), Denied>;
 
-/// Checks everything that a request needs, until a check fails.
+/// Calls `check` for each requirement of a request, until a check fails.
 pub fn of_request<'a>(request: &'a Request, check: Check<'_, 'a>) -> Result<(), Denied> {
     match request {
         Request::Write(command) => of_command(command, check),
@@ -88,7 +89,8 @@ fn of_store_request<'a>(request: &'a KvRequest, check: Check<'_, 'a>) -> Result<
         KvRequest::Access => check(Need::Admin),
         KvRequest::Lease(question) => of_lease_request(question, check),
         KvRequest::Watch(watch) => of_watch(watch, check),
-        // These are only about watches of the same connection.
+        // These requests need no permission, because they only affect watches of the same
+        // connection.
         KvRequest::Unwatch { request: _ }
         | KvRequest::WatchProgress {
             request: _,
@@ -102,14 +104,14 @@ fn of_command<'a>(command: &'a Command, check: Check<'_, 'a>) -> Result<(), Deni
         Some(operation) => of_operation(operation, check),
         // The sessions themselves check who owns them.
         None => check(match (command.session, command.sequence) {
-            // It lets every node hash its whole state, which may take long.
+            // A divergence check needs an admin, because it makes every node hash its whole state.
             (0, 1..) => Need::Admin,
             _ => Need::KnownUser,
         }),
     }
 }
 
-/// Checks everything that an operation needs.
+/// Calls `check` for each requirement of an operation, until a check fails.
 pub(crate) fn of_operation<'a>(
     operation: &'a Operation,
     check: Check<'_, 'a>,
@@ -136,7 +138,8 @@ pub(crate) fn of_operation<'a>(
     }
 }
 
-/// A false condition returns the key-value, and a true one tells something about it too.
+/// Requires read permission for the keys of each condition. A false condition returns the
+/// key-value, and a true condition reveals something about it too.
 fn of_conditions<'a>(conditions: &'a [Condition], check: Check<'_, 'a>) -> Result<(), Denied> {
     conditions.iter().try_for_each(|condition| {
         let Condition {
@@ -159,14 +162,15 @@ fn of_put<'a>(put: &'a Put, check: Check<'_, 'a>) -> Result<(), Denied> {
     } = put;
 
     check(Need::Write(Keys::One(key)))?;
-    // To keep something is also a condition: the key must exist.
+    // Keeping the value or the lease reveals whether the key exists, so it needs read permission
+    // too.
     if *want_previous || *keep_value || *keep_lease {
         check(Need::Read(Keys::One(key)))?;
     }
 
     match lease {
         0 => Ok(()),
-        // The given lease is ignored then.
+        // A put that keeps the key's lease ignores the given lease.
         _ if *keep_lease => Ok(()),
         lease => check(Need::Lease(*lease)),
     }
@@ -179,7 +183,7 @@ fn of_delete<'a>(delete: &'a Delete, check: Check<'_, 'a>) -> Result<(), Denied>
     } = delete;
 
     check(Need::Write(Keys::Range(keys)))?;
-    // The reply would show the deleted values, which needs the right to read them.
+    // The reply contains the deleted values, so the user needs read permission.
     if *want_previous {
         check(Need::Read(Keys::Range(keys)))
     } else {
@@ -187,7 +191,7 @@ fn of_delete<'a>(delete: &'a Delete, check: Check<'_, 'a>) -> Result<(), Denied>
     }
 }
 
-/// Checks what a transaction needs, whether it is a command or a read.
+/// Calls `check` for each requirement of a transaction, whether it is a command or a read.
 pub fn of_transaction<'a>(
     transaction: &'a Transaction,
     check: Check<'_, 'a>,
@@ -199,7 +203,8 @@ pub fn of_transaction<'a>(
     } = transaction;
 
     of_conditions(conditions, check)?;
-    // Both branches count, so the rights that a transaction needs do not depend on the data.
+    // Both branches count, so the permissions that a transaction requires do not depend on the
+    // data.
     then.iter()
         .chain(otherwise)
         .try_for_each(|step| match step {
@@ -210,12 +215,14 @@ pub fn of_transaction<'a>(
         })
 }
 
-/// Checks what a read needs. Counting keys tells whether they exist, so it needs the same.
+/// Requires read permission for the keys of a query. Counting keys reveals whether they exist, so a
+/// count needs that permission too.
 pub fn of_query<'a>(query: &'a Query, check: Check<'_, 'a>) -> Result<(), Denied> {
     check(Need::Read(Keys::Range(&query.keys)))
 }
 
-/// Checks what a question about leases needs. A list contains only the leases of its user.
+/// Calls `check` for the requirement of a lease request. Any known user may list leases, because
+/// the list contains only that user's leases.
 pub fn of_lease_request<'a>(
     question: &'a LeaseRequest,
     check: Check<'_, 'a>,
@@ -228,7 +235,8 @@ pub fn of_lease_request<'a>(
     }
 }
 
-/// Checks what a watch needs, when it begins and after each change of the rights.
+/// Requires read permission for the keys of a watch. It is checked when the watch begins, and after
+/// each change of permissions.
 pub fn of_watch<'a>(watch: &'a Watch, check: Check<'_, 'a>) -> Result<(), Denied> {
     let Watch {
         keys,

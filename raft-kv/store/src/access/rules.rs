@@ -20,7 +20,8 @@ use super::need::{Check, Keys, Need};
 use crate::hash;
 use crate::leases::LeaseKeys;
 
-/// The most users whose refused requests are counted while access is open.
+/// The maximum number of users whose unauthorized requests are counted while authentication is
+/// disabled.
 const REFUSED_USERS_MAX: usize = 1000;
 
 /// The keys that the grants of a user or of a role allow to read and to write.
@@ -43,46 +44,52 @@ impl Granted {
     }
 }
 
-/// The access document, prepared for checks.
+/// The access document with users, roles and tokens, indexed for fast permission checks.
 #[derive(Debug)]
 pub struct Rules {
-    /// How many times the document was changed.
+    /// The version of the access document: how many times it was changed.
     version: u64,
     access: Access,
     encoded: Bytes,
     hash: u64,
-    /// What the grants of each user and of the user's roles allow.
+    /// The keys that each user may read and write: one element for the user's own grants, and one
+    /// for each role.
     users: HashMap<Bytes, Vec<Arc<Granted>>>,
     /// The users with the role [`ROOT`].
     roots: HashSet<Bytes>,
-    /// Whether an admin has set limits on data.
+    /// Whether an admin has set a storage quota for any user or role.
     limits_data: bool,
     /// The user who can write, if there is only one besides [`ADMIN`].
     only_writer: Option<String>,
-    // The rest is not part of the replicated state.
-    /// When this node began to count refused requests, in milliseconds.
+    // The remaining fields are not part of the replicated state.
+    /// When this node began to count unauthorized requests, in milliseconds on the store's clock.
     since_ms: u64,
     now_ms: AtomicU64,
-    /// By user. `ago_ms` is the time of the request here.
+    /// The requests that enabled authentication would have rejected, by user. In this map, `ago_ms`
+    /// holds the time of the last such request, not its age.
     refused: Mutex<BTreeMap<String, WouldRefuse>>,
 }
 
 impl Default for Rules {
-    /// The rules of a new cluster: everyone may do everything, and there are no users.
+    /// The rules of a new cluster: authentication is disabled, and there are no users.
     fn default() -> Self {
         Self::new(0, Access::default(), 0)
     }
 }
 
 impl Rules {
-    /// Prepares a document. `now_ms` is as in [`pass_time`](Self::pass_time).
+    /// Indexes an access document. `now_ms` is as in [`set_now_ms`](Self::set_now_ms).
     pub(crate) fn new(version: u64, access: Access, now_ms: u64) -> Self {
-        // Computed once for each document, because requests are far more frequent than changes.
+        // Merge the grants once for each document, because requests are far more frequent than
+        // changes.
         let users = granted(&access);
 
-        let roots = access.users.iter();
-        let roots = roots.filter(|(_, user)| user.roles.contains(ROOT));
-        let roots = roots.map(|(name, _)| name.clone().into()).collect();
+        let roots = access
+            .users
+            .iter()
+            .filter(|(_, user)| user.roles.contains(ROOT))
+            .map(|(name, _)| name.clone().into())
+            .collect();
 
         let of_users = access.users.values().map(|user| user.data_percent);
         let of_roles = access.roles.values().map(|role| role.data_percent);
@@ -108,7 +115,8 @@ impl Rules {
         }
     }
 
-    /// Closed rules without users: nodes and `admin` may do everything, and others nothing.
+    /// Rules with authentication enabled and no users: nodes and `admin` may do everything, and
+    /// others nothing.
     pub(crate) fn only_admin() -> Self {
         let access = Access {
             closed: true,
@@ -117,19 +125,19 @@ impl Rules {
         Self::new(0, access, 0)
     }
 
-    /// How many times the document was changed.
+    /// The version of the access document: how many times it was changed.
     #[must_use]
     pub fn version(&self) -> u64 {
         self.version
     }
 
-    /// The document.
+    /// The access document: users, roles and tokens.
     #[must_use]
     pub fn access(&self) -> &Access {
         &self.access
     }
 
-    /// The encoded document. Equal documents have equal bytes.
+    /// The encoded access document. Equal documents have equal bytes.
     pub(crate) fn encoded(&self) -> &Bytes {
         &self.encoded
     }
@@ -138,16 +146,18 @@ impl Rules {
         self.hash
     }
 
-    /// Whether access is closed.
+    /// Whether authentication is enabled, so that clients have only the permissions in the
+    /// document.
     #[must_use]
     pub fn is_closed(&self) -> bool {
         self.access.closed
     }
 
-    /// Whether there is nothing to check: access is open, and no rights are defined.
+    /// Whether there are no permissions to check: authentication is disabled, and the document has
+    /// no users, roles or removed users.
     #[must_use]
     pub fn is_idle(&self) -> bool {
-        // A new field does not compile until somebody has decided about it here.
+        // No `..` here, so that the compiler reports a new field of the document.
         let Access {
             closed,
             users,
@@ -157,14 +167,14 @@ impl Rules {
         !closed && users.is_empty() && roles.is_empty() && removed.is_empty()
     }
 
-    /// Whether a user may do everything.
+    /// Whether a user has full access: `admin`, or a user with the role `root`.
     #[must_use]
     pub fn is_admin(&self, user: &[u8]) -> bool {
         user == ADMIN.as_bytes() || self.roots.contains(user)
     }
 
-    /// Whether a user was removed, and not added again. Such a user may do nothing, also while
-    /// access is open.
+    /// Whether a user was removed, and not added again. Such a user may do nothing, even while
+    /// authentication is disabled.
     pub(crate) fn is_removed(&self, user: &[u8]) -> bool {
         self.was_removed(user) && !self.users.contains_key(user)
     }
@@ -180,33 +190,35 @@ impl Rules {
         tokens.find_map(|token| token.password_salt)
     }
 
-    /// Whether an admin has set limits on data.
+    /// Whether an admin has set a storage quota for any user or role.
     pub(crate) fn limits_data(&self) -> bool {
         self.limits_data
     }
 
-    /// Whether a user must leave space for others. An admin need not, nor the only writer.
+    /// Whether a user must leave storage space for other users. Admins and the only writer need
+    /// not.
     pub(crate) fn shares_data(&self, user: &[u8]) -> bool {
         let is_only_writer = self.only_writer.as_deref().map(str::as_bytes) == Some(user);
         has_limited_share(user) && !self.is_admin(user) && !is_only_writer
     }
 
-    /// The limit that an admin has set on the data of a user, in percent of `--state-max`.
+    /// The storage quota that an admin has set for a user, in percent of `--state-max`.
     pub(crate) fn data_percent(&self, user: &[u8]) -> Option<u8> {
         self.access.data_percent(str::from_utf8(user).ok()?)
     }
 
-    /// Whether a connection may stay open. Otherwise all of its requests would be refused.
+    /// Whether the caller's connection may stay open. If not, all of its requests would be
+    /// rejected.
     pub fn knows(&self, caller: &Caller) -> bool {
-        // While access is open, unknown users may do everything too.
+        // While authentication is disabled, unknown users have full access too.
         let is_known = !self.is_closed()
             || *caller.user == *ADMIN.as_bytes()
             || self.users.contains_key(&caller.user);
         is_known && self.admit(caller).is_ok()
     }
 
-    /// Checks whether a connection may send requests at all. Its user may have been removed since
-    /// it was opened, or its token revoked.
+    /// Checks that the caller's credentials are still valid. Its user may have been removed, or its
+    /// token revoked, since the connection was opened.
     ///
     /// # Errors
     /// [`RequestError::Unauthenticated`] or
@@ -217,10 +229,11 @@ impl Rules {
         }
 
         let is_valid = |hash| {
-            let user = std::str::from_utf8(&caller.user).ok();
-            let user = user.and_then(|user| self.access.users.get(user));
-            // A clock is possible here, because this is about a connection. No command depends on
-            // it.
+            let user = std::str::from_utf8(&caller.user)
+                .ok()
+                .and_then(|user| self.access.users.get(user));
+            // Reading the system clock is safe here, because this check concerns a connection. No
+            // command depends on it.
             let now = UNIX_EPOCH.elapsed().unwrap_or_default().as_secs();
             let lasts = |token: &AccessToken| token.expires_seconds.is_none_or(|end| now < end);
             user.is_some_and(|user| {
@@ -234,7 +247,8 @@ impl Rules {
             // The certificate may be that of the removed user with this name.
             None if self.was_removed(&caller.user) => false,
             None if caller.by_common_name => !self.is_admin(&caller.user),
-            // Without TLS, there is no user. That is enough while access is open.
+            // A client without TLS has no user. It is accepted only while authentication is
+            // disabled.
             None => !(caller.user.is_empty() && self.is_closed()),
         };
         if is_proven {
@@ -244,11 +258,12 @@ impl Rules {
         }
     }
 
-    /// Checks the needs that `visit` lists for a request of a user. While access is open, only
-    /// counts what would be refused.
+    /// Checks that a user meets all requirements that `visit` lists for a request. While
+    /// authentication is disabled, a violation is only counted, unless the user was removed or
+    /// changes the access document.
     ///
     /// # Errors
-    /// The first thing that the user may not do.
+    /// The first action for which the user lacks the permission.
     pub fn authorize<'a>(
         &self,
         user: &[u8],
@@ -269,7 +284,8 @@ impl Rules {
 
         match checked {
             Err(denied) if !self.is_closed() && denied.action != DeniedAction::ChangeAccess => {
-                // Without users, everything would be refused, and the counts would say nothing.
+                // Without users, every request would be rejected, so the counts would be
+                // meaningless.
                 if !self.is_idle() {
                     self.count(denied);
                 }
@@ -279,12 +295,12 @@ impl Rules {
         }
     }
 
-    /// Whether a user may read a key. Always true while access is open.
+    /// Whether a user may read a key. Always true while authentication is disabled.
     pub(crate) fn may_read(&self, user: &[u8], key: &Bytes) -> bool {
         !self.is_closed() || self.allows(user, &|_| false, Need::Read(Keys::One(key)))
     }
 
-    /// Whether a user may read and write all of these keys, if access were closed.
+    /// Whether a user could read and write all keys of a lease if authentication were enabled.
     pub(crate) fn may_use(&self, user: &[u8], keys: LeaseKeys<'_>) -> bool {
         let may = |granted: &Vec<Arc<Granted>>| {
             have_each(granted.iter().map(|one| &one.read), keys)
@@ -297,10 +313,10 @@ impl Rules {
         let is_admin = self.is_admin(user);
         let granted = self.users.get(user);
         match need {
-            // Leaders' own commands have no user.
+            // The commands that a leader proposes by itself have no user.
             Need::Leader => user.is_empty(),
             _ if is_admin => true,
-            // The lease may have outlived the rights of its user.
+            // The lease may have outlived the permissions of its owner.
             Need::Lease(lease) => granted.is_some() && owns(lease),
             Need::KnownUser => granted.is_some(),
             Need::Read(keys) => granted.is_some_and(|granted| {
@@ -323,13 +339,13 @@ impl Rules {
         }
     }
 
-    /// The error for a user who lacks something.
+    /// Builds the "permission denied" error for a user who does not meet a requirement.
     #[must_use]
     pub fn denied(&self, user: &[u8], need: Need<'_>) -> Denied {
         let is_known = user == ADMIN.as_bytes() || self.users.contains_key(user);
         let action = match need {
-            // Before the unknown users, because `authorize` must refuse this even while access is
-            // open.
+            // This arm precedes the one for unknown users, because `authorize` must reject a change
+            // of the document even while authentication is disabled.
             Need::ChangeAccess => DeniedAction::ChangeAccess,
             _ if !is_known => DeniedAction::Anything,
             Need::KnownUser => DeniedAction::Anything,
@@ -347,6 +363,7 @@ impl Rules {
         Denied { user, action }
     }
 
+    /// Counts a request that would have been rejected if authentication were enabled.
     fn count(&self, mut last: Denied) {
         last.action = copied(last.action);
         let now_ms = self.now_ms.load(Ordering::Relaxed);
@@ -359,7 +376,8 @@ impl Rules {
                 before.ago_ms = now_ms;
                 before.last = last;
             }
-            // Unknown users count too, so there may be any number of them.
+            // The map needs a limit, because it also counts unknown users, of which there may be
+            // any number.
             None if is_full => {}
             None => {
                 let user = last.user.clone();
@@ -373,7 +391,7 @@ impl Rules {
         }
     }
 
-    /// What would have been refused if access were closed, by user.
+    /// The requests that would have been rejected if authentication were enabled, by user.
     pub(crate) fn would_refuse(&self) -> Vec<WouldRefuse> {
         let now_ms = self.now_ms.load(Ordering::Relaxed);
         let ago = |refused: &WouldRefuse| WouldRefuse {
@@ -383,20 +401,21 @@ impl Rules {
         self.refused().values().map(ago).collect()
     }
 
-    /// Takes over the requests that earlier rules would have refused, and that these still would.
+    /// Copies the counts of unauthorized requests from the previous rules, for the users whose last
+    /// such request is still unauthorized.
     pub(crate) fn keep_refused(&self, earlier: &Self) {
         let still_refused = |(user, refused): &(&String, &WouldRefuse)| {
             let need = match &refused.last.action {
                 DeniedAction::Read(keys) => Need::Read(Keys::Range(keys)),
                 DeniedAction::Write(keys) => Need::Write(Keys::Range(keys)),
                 DeniedAction::Anything => Need::KnownUser,
-                // No grant allows the others, so they would stay here for ever.
+                // No grant can allow the other actions, so their counts would stay forever.
                 _ => return false,
             };
             !self.allows(user.as_bytes(), &|_| false, need)
         };
 
-        // Closed rules refuse such requests and do not count them.
+        // With authentication enabled, such requests are rejected and not counted.
         if !self.is_closed() {
             let earlier = earlier.refused();
             let kept = earlier.iter().filter(still_refused);
@@ -406,7 +425,7 @@ impl Rules {
         }
     }
 
-    /// For how long requests have been counted, in milliseconds.
+    /// For how long unauthorized requests have been counted, in milliseconds.
     pub(crate) fn counted_ms(&self) -> u64 {
         let now_ms = self.now_ms.load(Ordering::Relaxed);
         now_ms.saturating_sub(self.since_ms)
@@ -417,14 +436,15 @@ impl Rules {
         self.now_ms.store(now_ms, Ordering::Relaxed);
     }
 
-    /// Never poisoned, because no code panics while it holds the lock.
+    /// Locks the counts of unauthorized requests. The lock is never poisoned, because no code
+    /// panics while it holds the lock.
     fn refused(&self) -> MutexGuard<'_, BTreeMap<String, WouldRefuse>> {
         self.refused.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-/// What the grants of each user and of the user's roles allow. Users share the rights of a role, so
-/// all of it is about as large as the document.
+/// Computes the keys that each user may read and write. Users share the key sets of a role, so the
+/// result is about as large as the document.
 fn granted(access: &Access) -> HashMap<Bytes, Vec<Arc<Granted>>> {
     let of_role = |(name, role): (_, &Role)| (name, Arc::new(Granted::by(&role.grants)));
     let roles: BTreeMap<&String, Arc<Granted>> = access.roles.iter().map(of_role).collect();
@@ -439,7 +459,7 @@ fn granted(access: &Access) -> HashMap<Bytes, Vec<Arc<Granted>>> {
         (name, std::iter::once(own).chain(of_roles).collect())
     };
 
-    // Known, but without any right.
+    // The user of the nodes is known, but has no grants.
     let node = (Bytes::from_static(NODE.as_bytes()), Vec::new());
     let users = access.users.iter().map(of_user);
     users.chain([node]).collect()
@@ -448,20 +468,23 @@ fn granted(access: &Access) -> HashMap<Bytes, Vec<Arc<Granted>>> {
 /// The defined user who can write, if there is only one besides [`ADMIN`].
 fn only_writer(access: &Access) -> Option<String> {
     let can_write = |name: &str, user: &User| {
-        // While access is open, users write without a grant. `monitor` is not meant to.
+        // While authentication is disabled, users write without a grant. `monitor` is not meant to
+        // write.
         let needs_no_grant = user.roles.contains(ROOT) || (!access.closed && name != MONITOR);
         let roles = user.roles.iter().filter_map(|role| access.roles.get(role));
         let mut grants = roles.flat_map(|role| &role.grants).chain(&user.grants);
         needs_no_grant || grants.any(|grant| grant.rights.write())
     };
 
-    let users = access.users.iter();
-    let mut writers = users.filter(|(name, user)| *name != ADMIN && can_write(name, user));
+    let mut writers = access
+        .users
+        .iter()
+        .filter(|(name, user)| *name != ADMIN && can_write(name, user));
     let (first, _) = writers.next()?;
     writers.next().is_none().then(|| first.clone())
 }
 
-/// Copies the keys, so that they do not keep the whole request in memory.
+/// Copies the keys of a denied action, so that they do not keep the whole request in memory.
 fn copied(action: DeniedAction) -> DeniedAction {
     match action {
         DeniedAction::Read(keys) => DeniedAction::Read(keys.copied().into()),
@@ -481,8 +504,8 @@ fn ends(keys: Keys<'_>) -> Option<RangeEnds<'_>> {
 mod tests {
     use super::*;
 
-    /// Otherwise, a small document with many users and a large role would stop every replica for
-    /// seconds.
+    /// Copying a role's grants for each user would let a small document with many users and a large
+    /// role stall every replica for seconds.
     #[test]
     fn users_share_the_rights_of_a_role() {
         let mut access = Access::default();

@@ -1,47 +1,48 @@
-//! Shares of what all users have together, such as connections, leases, watches and data.
+//! Per-user counts of a shared resource, such as connections, leases, watches or bytes of data.
+//! They limit each user to a fair share.
 
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use raft_kv_api::access::is_fair;
 
-/// How many things each user has.
+/// How many units of a shared resource each user holds.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Counts {
     users: BTreeMap<Bytes, usize>,
-    /// How many all users have.
+    /// The number of units that all users hold together.
     total: usize,
 }
 
 impl Counts {
-    /// How many all users have.
+    /// The number of units that all users hold together.
     pub(crate) fn total(&self) -> usize {
         self.total
     }
 
-    /// Each user who has any, with their number.
+    /// Each user who holds any units, with their number.
     pub(crate) fn iter(&self) -> impl Iterator<Item = (&[u8], usize)> {
         self.users.iter().map(|(user, count)| (&user[..], *count))
     }
 
-    /// How many a user has.
+    /// The number of units that a user holds.
     #[must_use]
     pub fn of(&self, user: &[u8]) -> usize {
         self.users.get(user).copied().unwrap_or_default()
     }
 
-    /// Whether a user may have another one, if there may be `max` of them.
+    /// Whether a user may take another unit without exceeding a fair share of `max` units.
     pub fn has_capacity_for(&self, user: &[u8], max: usize) -> bool {
         let left = max.saturating_sub(self.total);
         left > 0 && is_fair(user, self.of(user), left)
     }
 
-    /// Counts another one for a user.
+    /// Increments the count of a user.
     pub fn add(&mut self, user: &[u8]) {
         self.add_many(user, 1);
     }
 
-    /// Counts one less for a user.
+    /// Decrements the count of a user.
     pub fn remove(&mut self, user: &[u8]) {
         self.remove_many(user, 1);
     }
@@ -51,7 +52,9 @@ impl Counts {
         match self.users.get_mut(user) {
             Some(count) => *count += more,
             // The name may be a slice of a received frame, and would keep all of it in memory.
-            None => drop(self.users.insert(Bytes::copy_from_slice(user), more)),
+            None => {
+                self.users.insert(Bytes::copy_from_slice(user), more);
+            }
         }
     }
 

@@ -12,7 +12,7 @@ impl Execute for SetClusterVersion {
     }
 
     fn execute(&self, store: &mut Store, _: Origin<'_>) -> CommandReply {
-        // Two leaders may have proposed versions. The higher one counts.
+        // Two leaders may have proposed different versions. The higher version wins.
         if self.version > store.cluster_version {
             store.cluster_version = self.version;
             store.raised_by = release::clip(&self.release).to_owned();

@@ -1,4 +1,4 @@
-//! Discards old revisions.
+//! Executes `Compact`, which discards the history before a revision.
 
 use raft_kv_api::{CommandReply, Compact, CompactReply, Refusal};
 
@@ -15,7 +15,8 @@ impl Execute for Compact {
             return CommandReply::Refused(Refusal::FutureRevision);
         }
 
-        // What the limits of a node have discarded does not count, because nodes differ in that.
+        // The reply ignores revisions that a node's own limits have discarded, because those differ
+        // between nodes.
         let before = store.history.compacted();
         store.history.compact(self.revision);
         let oldest = store.history.compacted();

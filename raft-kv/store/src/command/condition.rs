@@ -1,4 +1,4 @@
-//! Conditions, which compare a field of a key with a value.
+//! Evaluates conditions (etcd's compares), which compare a field of a key with a value.
 
 use std::cmp::Ordering;
 
@@ -17,26 +17,30 @@ const VISITS_PER_READ: usize = 10;
 const VISITS_PER_SEARCH: usize = VISITED_MAX / 2;
 
 impl Store {
-    /// The first condition that is false.
+    /// Returns the first condition that is false, or `None` if all are true.
     pub(super) fn first_failed<'a>(
         &self,
         conditions: &'a [Condition],
         fetch: Fetch<'_>,
     ) -> Option<&'a Condition> {
-        // All at once. Otherwise, a node would find the evicted ones one after the other.
+        // Fetch all compared values first. Otherwise, a node would discover the evicted values one
+        // at a time.
         for condition in conditions
             .iter()
-            .filter(|it| matches!(it.field, Field::Value(_)))
+            .filter(|condition| matches!(condition.field, Field::Value(_)))
         {
             let compared = self
                 .keys
                 .range(&condition.keys)
                 .filter(|item| reads_value_of(condition, item));
-            compared.for_each(|item| drop(item.value(fetch)));
+            for item in compared {
+                item.value(fetch);
+            }
         }
 
-        let mut conditions = conditions.iter();
-        conditions.find(|condition| !self.holds(condition, fetch))
+        conditions
+            .iter()
+            .find(|condition| !self.holds(condition, fetch))
     }
 
     fn holds(&self, condition: &Condition, fetch: Fetch<'_>) -> bool {
@@ -52,7 +56,7 @@ impl Store {
             && items.all(|item| holds_for(condition, Some(item), fetch))
     }
 
-    /// The work of a condition beyond one lookup, as a number of visited keys.
+    /// The cost of a condition beyond one lookup, as a number of visited keys.
     pub(crate) fn visited_by_condition(&self, condition: &Condition) -> usize {
         if condition.searches_history() {
             return VISITS_PER_SEARCH;
@@ -72,7 +76,8 @@ impl Store {
             return visits;
         }
 
-        // It may have to read whole values from the disk, however short its own one is.
+        // The comparison may read whole values from the disk, however short the condition's value
+        // is.
         let read = self
             .keys
             .range(&condition.keys)
@@ -80,13 +85,14 @@ impl Store {
         let large = read.filter_map(Item::value_digest);
         visits.max(
             large
-                .map(|it| VISITS_PER_READ.max(it.length / COMPARED_BYTES_PER_VISIT))
+                .map(|digest| VISITS_PER_READ.max(digest.length / COMPARED_BYTES_PER_VISIT))
                 .sum(),
         )
     }
 }
 
-/// A value of another length is not equal, so it need not be read.
+/// Whether a condition must read the value of an item. A test for equality need not read a value of
+/// a different length.
 fn reads_value_of(condition: &Condition, item: &Item) -> bool {
     let orders = matches!(condition.relation, Relation::Less | Relation::Greater);
     matches!(&condition.field, Field::Value(value) if orders || value.len() == item.value_len())

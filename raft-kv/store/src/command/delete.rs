@@ -1,4 +1,4 @@
-//! Deletes keys.
+//! Executes `Delete`, which deletes a key or a range of keys.
 
 use raft_kv_api::{CommandReply, Delete, DeleteReply};
 
@@ -13,7 +13,7 @@ impl Execute for Delete {
     }
 
     fn execute(&self, store: &mut Store, origin: Origin<'_>) -> CommandReply {
-        // Like a transaction with one step, so both have the same limits.
+        // Execute the deletion like a transaction with one step, so that both have the same limits.
         let fetch = &mut fetch_or_panic;
         let mut run = Run::new(store, origin.user, fetch);
         let (count, previous) = match run.delete(store, self) {

@@ -1,4 +1,4 @@
-//! The changes of a transaction, before they reach the store.
+//! Buffers the changes of a transaction until all of its steps have succeeded.
 //!
 //! Whether a step succeeds can depend on the changes of the steps before it. So all steps work on a
 //! draft, and the store changes when all of them have succeeded. A transaction that fails costs
@@ -16,12 +16,12 @@ use crate::keys::Keys;
 use crate::large_value::Fetch;
 use crate::{Store, query};
 
-/// The changes so far.
+/// The puts and deletions of a transaction so far, as an overlay on the store's keys.
 #[derive(Default)]
 pub(super) struct Draft {
-    /// The number of puts and deletions.
+    /// The number of puts and deletions so far.
     steps: usize,
-    /// The deletions, each with its step.
+    /// The deleted ranges, each with the number of its step.
     deletions: Vec<(usize, KeyRange)>,
     /// Keys that were deleted. They may have been put again since.
     deleted: RangeSet,
@@ -29,6 +29,7 @@ pub(super) struct Draft {
     put: BTreeMap<Bytes, PutKey>,
 }
 
+/// A put in the draft.
 struct PutKey {
     step: usize,
     item: Item,
@@ -49,7 +50,7 @@ impl Draft {
         self.steps as u32
     }
 
-    /// Puts a key. `item` is its new one.
+    /// Records a put. `item` is the new item of its key.
     pub(super) fn put(&mut self, keys: &Keys, item: Item) {
         let key = Bytes::copy_from_slice(item.key());
         let is_new = match self.put.get(&key) {
@@ -74,7 +75,7 @@ impl Draft {
         self.steps += 1;
     }
 
-    /// The number of keys in a range, and the number of changes that a look at the range visits.
+    /// The number of keys in a range, and the number of draft changes that counting them visits.
     pub(super) fn count(&self, keys: &Keys, range: &KeyRange) -> (usize, usize) {
         let gaps = self.deleted.gaps(range);
         let kept: usize = gaps.iter().map(|gap| keys.count(gap)).sum();
@@ -88,7 +89,8 @@ impl Draft {
         (kept + new, visited)
     }
 
-    /// Answers a query like [`query::query`]. `count` is the number of keys in its range.
+    /// Executes a query like [`query::query`], but sees the draft's changes. `count` is the number
+    /// of keys in its range.
     pub(super) fn query(
         &self,
         keys: &Keys,
@@ -107,7 +109,8 @@ impl Draft {
         kept.chain(put).map(Item::value_len).sum()
     }
 
-    /// The keys in a range that were not changed, and those that were put.
+    /// Two iterators over the items in a range: those that the draft has not changed, and those
+    /// that it has put.
     fn items<'a>(
         &'a self,
         keys: &'a Keys,
@@ -116,10 +119,13 @@ impl Draft {
         impl DoubleEndedIterator<Item = &'a Item> + use<'a>,
         impl DoubleEndedIterator<Item = &'a Item> + use<'a>,
     ) {
-        let gaps = self.deleted.gaps(range).into_iter();
-        let kept = gaps.flat_map(|gap| keys.range(&gap));
-        // The second sequence has the newer items of these keys.
-        let kept = kept.filter(|item| !self.put.contains_key(item.key()));
+        // Skip the keys that the draft has put, because the second iterator has their new items.
+        let kept = self
+            .deleted
+            .gaps(range)
+            .into_iter()
+            .flat_map(|gap| keys.range(&gap))
+            .filter(|item| !self.put.contains_key(item.key()));
         (kept, self.put_in(range).map(|(_, put)| &put.item))
     }
 
@@ -134,12 +140,11 @@ impl Draft {
         put.into_iter().flatten()
     }
 
-    /// Changes the store, at its next revision. Returns one change for each key, in the order of
-    /// the steps, as etcd does.
+    /// Applies the draft to the store, at its next revision. Returns one change for each key, in
+    /// the order of the steps, as etcd does.
     pub(super) fn apply(self, store: &mut Store) -> Vec<KeyChange> {
         let mut changes = Vec::new();
-        // Keys in `put` were put after the last deletion that concerned them, so all deletions come
-        // first.
+        // Each remaining put came after the last deletion of its key, so apply all deletions first.
         for (step, range) in self.deletions {
             let mut deleted = Vec::new();
             store.delete(&range, &mut deleted);

@@ -16,14 +16,14 @@ impl Execute for Grant {
     }
 
     fn execute(&self, store: &mut Store, origin: Origin<'_>) -> CommandReply {
-        // No user may take all leases, because then others could not lock anything.
+        // No user may take all leases, because other users could then not acquire locks.
         let max = store.settings.leases_max;
         if !store.leases.has_capacity_for(origin.user, max) {
             return CommandReply::Refused(Refusal::TooManyLeases);
         }
 
         let lease = self.lease;
-        // For a key, 0 means no lease.
+        // The id 0 is reserved: in a key, it means no lease.
         if lease == 0 {
             return CommandReply::Refused(Refusal::NoSuchLease);
         }
@@ -54,7 +54,7 @@ impl Execute for Revoke {
 
 impl Execute for Expire {
     fn writes(&self, _: &Store) -> Writes<'_> {
-        // Leases must end during an alarm too, or the lock of a dead holder would never be free.
+        // Leases must expire during an alarm too, or the lock of a dead holder would never be free.
         Writes::Maintenance
     }
 
@@ -82,14 +82,14 @@ impl Execute for LeaseCheckpoint {
 }
 
 impl Store {
-    /// Ends leases in order, and deletes the keys that are bound to them.
+    /// Removes revoked or expired leases in order, and deletes the keys that are bound to them.
     pub(crate) fn end_leases(&mut self, leases: &[LeaseId]) -> RevokeReply {
         let mut events = Vec::new();
         for &id in leases {
             let Some(keys) = self.leases.end(id) else {
                 continue;
             };
-            // The leader must not propose the end again.
+            // The leader must not propose the expiry of this lease again.
             self.lessor.ended(id);
             for key in keys {
                 self.delete(&KeyRange::Key(key), &mut events);

@@ -1,4 +1,4 @@
-//! Sets a key.
+//! Executes `Put`, which sets a key.
 
 use std::borrow::Cow;
 
@@ -31,8 +31,11 @@ impl Execute for Put {
 
     fn execute(&self, store: &mut Store, origin: Origin<'_>) -> CommandReply {
         // `Store::put` searches the key too, so search it here only if necessary.
-        let current = self.keeps().then(|| store.keys.item(&self.key).cloned());
-        let current = current.flatten();
+        let current = if self.keeps() {
+            store.keys.item(&self.key).cloned()
+        } else {
+            None
+        };
         let (value, lease) = match resolve(self, current.as_ref(), &store.leases) {
             Ok(resolved) => resolved,
             Err(refusal) => return CommandReply::Refused(refusal),
@@ -46,8 +49,10 @@ impl Execute for Put {
             Item::next(before, id, &self.key, value, origin.user, lease)
         });
 
-        let previous = before.as_ref().filter(|_| self.want_previous);
-        let previous = previous.map(|item| item.to_key_value(&mut fetch_or_panic));
+        let previous = match &before {
+            Some(item) if self.want_previous => Some(item.to_key_value(&mut fetch_or_panic)),
+            _ => None,
+        };
 
         store.commit(KeyChange {
             before,
@@ -68,22 +73,26 @@ impl Execute for Put {
     }
 }
 
-/// The value and the lease that the key gets. Without a value, it keeps that of `current`, its
-/// current item.
+/// Validates a put, and returns the value and the lease that its key gets. The value is `None` if
+/// the key keeps the value of `current`, its current item.
 pub(super) fn resolve<'a>(
     put: &'a Put,
     current: Option<&Item>,
     leases: &Leases,
 ) -> Result<(Option<&'a [u8]>, LeaseId), Refusal> {
-    // The same as for `ignore_value` and `ignore_lease` in etcd.
+    // Keeping the value or the lease needs an existing key, like `ignore_value` and `ignore_lease`
+    // in etcd.
     if put.keeps() && current.is_none() {
         return Err(Refusal::NoSuchKey);
     }
 
-    let lease = current.filter(|_| put.keep_lease);
-    let lease = lease.map_or(put.lease, |item| item.metadata().lease);
+    let lease = match current {
+        Some(item) if put.keep_lease => item.metadata().lease,
+        _ => put.lease,
+    };
     if lease != 0 {
-        // A transaction may add a few more.
+        // A transaction may slightly exceed the limit on the keys of a lease, because its own puts
+        // are not counted yet.
         leases.get(lease).ok_or(Refusal::NoSuchLease)?;
         let keys = leases.keys(lease);
         if keys.len() >= DELETED_MAX && !keys.contains(&put.key) {

@@ -20,7 +20,7 @@ impl Execute for SetAccess {
             return CommandReply::Refused(Refusal::AccessChanged { version });
         }
 
-        // The leader has checked the document.
+        // The leader has validated the document before proposing it.
         let Ok(access) = self.access() else {
             return CommandReply::Refused(Refusal::AccessUnreadable);
         };
@@ -28,13 +28,14 @@ impl Execute for SetAccess {
             return CommandReply::Refused(Refusal::UserForgotten(name.to_owned()));
         }
 
-        // A new version would outdate the documents that others have read, and all connections and
-        // watches would be checked again.
+        // An unchanged document keeps its version. A new version would outdate the documents that
+        // other clients have read, and all connections and watches would be checked again.
         if access == *store.rules.access() {
             return CommandReply::AccessSet(version);
         }
 
-        // A user in both lists is a new one with an old name. That takes two changes.
+        // A user who is both defined and removed is a new user with an old name. Removing a user
+        // and reusing the name takes two separate changes.
         let mut removed = access.removed.difference(&store.rules.access().removed);
         if let Some(name) = removed.find(|name| access.users.contains_key(*name)) {
             return CommandReply::Refused(Refusal::UserNotRemoved(name.clone()));
@@ -46,12 +47,12 @@ impl Execute for SetAccess {
 }
 
 impl Store {
-    /// Puts a new document into force.
+    /// Replaces the access document, and increments its version.
     pub(crate) fn set_access(&mut self, access: Access) {
         let version = self.rules.version() + 1;
         let rules = Rules::new(version, access, self.lessor.now_ms());
-        // Operators watch these counts while they add grants, so a new document must not clear
-        // them.
+        // Operators watch the counts of unauthorized requests while they add grants, so a new
+        // document must not clear them.
         rules.keep_refused(&self.rules);
         self.rules = Arc::new(rules);
     }

@@ -1,4 +1,5 @@
-//! Records that a write has found no space, so that all nodes report a full store.
+//! Executes `SetFull`, which records that a write did not fit, so that all nodes report a full
+//! store.
 
 use raft_kv_api::{CommandReply, SetFull};
 
@@ -12,7 +13,7 @@ impl Execute for SetFull {
 
     fn execute(&self, store: &mut Store, _: Origin<'_>) -> CommandReply {
         let before = store.full.replace(*self);
-        // Keys may have been deleted since the leader proposed this.
+        // Keys may have been deleted since the leader proposed this command.
         store.end_full_if_space();
         CommandReply::AlarmSet {
             changed: store.full != before,
@@ -21,7 +22,7 @@ impl Execute for SetFull {
 }
 
 impl Store {
-    /// Forgets the write that has found no space, if it would fit now.
+    /// Clears the full mark if the rejected write would fit now.
     pub(crate) fn end_full_if_space(&mut self) {
         if self
             .full

@@ -1,4 +1,5 @@
-//! Executes several steps at one revision, depending on conditions.
+//! Executes transactions: evaluates the conditions, and runs the steps of one branch at one
+//! revision.
 
 use std::collections::VecDeque;
 
@@ -37,7 +38,7 @@ impl Execute for Transaction {
     fn execute(&self, store: &mut Store, origin: Origin<'_>) -> CommandReply {
         let fetch = &mut fetch_or_panic;
         let mut run = Run::new(store, origin.user, fetch);
-        // The steps change only a draft, so a step that is refused leaves the store as it was.
+        // The steps change only a draft, so a rejected step leaves the store unchanged.
         let (succeeded, steps) = match run.whole(store, self) {
             Ok(done) => done,
             Err(refusal) => return CommandReply::Refused(refusal),
@@ -71,7 +72,7 @@ impl Store {
     /// Executes a transaction that [only reads](Transaction::is_read_only).
     ///
     /// # Errors
-    /// It visits too many keys, or its reply is too large.
+    /// The transaction visits too many keys, or its reply is too large.
     pub fn read_transaction(
         &self,
         transaction: &Transaction,
@@ -85,13 +86,15 @@ impl Store {
         })
     }
 
-    /// Whether a transaction that only reads may visit more than about this number of keys. Finding
-    /// that out takes no longer than visiting them.
+    /// Whether a read-only transaction may visit more than about `keys_max` keys. The estimate
+    /// takes no longer than visiting them.
     #[must_use]
     pub fn may_visit_more(&self, transaction: &Transaction, keys_max: usize) -> bool {
         self.visits_left(transaction, keys_max).is_none()
     }
 
+    /// Subtracts the keys that a read-only transaction visits from `left`. `None` if it may visit
+    /// more.
     fn visits_left(&self, transaction: &Transaction, left: usize) -> Option<usize> {
         // A comparison of a range may read many large values.
         if !transaction.conditions.iter().all(Condition::is_for_one_key) {
@@ -117,11 +120,13 @@ impl Store {
     }
 }
 
-/// The progress of a transaction, which has not changed the store yet.
+/// A transaction that is being executed: its draft and its remaining budgets. The store is
+/// unchanged until [`commit`](Self::commit).
 pub(super) struct Run<'a> {
     user: &'a [u8],
     fetch: Fetch<'a>,
-    /// The results of the conditions of the transactions that are not executed yet.
+    /// For each transaction that is not executed yet, including nested ones, whether its conditions
+    /// are true.
     decisions: VecDeque<bool>,
     draft: Draft,
     budget: ReplyBudget,
@@ -147,7 +152,8 @@ impl<'a> Run<'a> {
         }
     }
 
-    /// Returns whether the conditions of a transaction are true, and the replies of its steps.
+    /// Executes a top-level transaction on the draft. Returns whether its conditions are true, and
+    /// the replies of its steps.
     fn whole(
         &mut self,
         store: &Store,
@@ -183,7 +189,7 @@ impl<'a> Run<'a> {
         store: &Store,
         transaction: &Transaction,
     ) -> Result<(bool, Vec<StepReply>), Refusal> {
-        // `decide` has visited the same transactions in the same order.
+        // `evaluate_conditions` has visited the same transactions in the same order.
         let succeeded = self.decisions.pop_front().unwrap_or_default();
         let steps = transaction.branch(succeeded).iter();
         let replies: Result<_, _> = steps.map(|step| self.step(store, step)).collect();
@@ -208,7 +214,7 @@ impl<'a> Run<'a> {
         })
     }
 
-    /// Returns the previous key-value, if the put wants it.
+    /// Executes a put on the draft. Returns the previous key-value, if the put requests it.
     fn put(&mut self, store: &Store, put: &Put) -> Result<Option<KeyValue>, Refusal> {
         let before = self.draft.item(&store.keys, &put.key);
         // A kept value may be copied, and the copy uses memory until the command ends.
@@ -223,13 +229,16 @@ impl<'a> Run<'a> {
         };
         let after = Item::next(before, id, &put.key, value, self.user, lease);
 
-        let previous = before.filter(|_| put.want_previous);
-        let previous = previous.map(|item| item.to_key_value(self.fetch));
+        let previous = match before {
+            Some(item) if put.want_previous => Some(item.to_key_value(self.fetch)),
+            _ => None,
+        };
         self.draft.put(&store.keys, after);
         Ok(previous)
     }
 
-    /// Returns the number of deleted keys and, if requested, the previous key-values.
+    /// Executes a deletion on the draft. Returns the number of deleted keys and, if requested, the
+    /// previous key-values.
     pub(super) fn delete(
         &mut self,
         store: &Store,
@@ -241,7 +250,7 @@ impl<'a> Run<'a> {
         self.deletions_left = left.ok_or(Refusal::TooManyDeleted)?;
 
         let previous = if delete.want_previous {
-            // Read before the deletion below, and counted for the size of the reply.
+            // Read the key-values before deleting them. They count towards the size of the reply.
             self.get(store, &Query::new(delete.keys.clone()))?.kvs
         } else {
             Vec::new()
@@ -266,16 +275,18 @@ impl<'a> Run<'a> {
         let reply = self
             .draft
             .query(&store.keys, query, count, bytes_max, self.fetch);
-        // Only the limit of the query may omit keys.
+        // Only the query's own limit may omit keys. Otherwise the reply has exceeded its size
+        // limit.
         if reply.more && reply.kvs.len() as u64 != query.limit {
             return Err(Refusal::ReplyTooLarge);
         }
-        let mut kvs = reply.kvs.iter();
-        kvs.try_for_each(|kv| self.budget.take(&kv.key, kv.value.len()))?;
+        for kv in &reply.kvs {
+            self.budget.take(&kv.key, kv.value.len())?;
+        }
         Ok(reply)
     }
 
-    /// The number of keys in a range.
+    /// Counts the keys in a range, and charges the work to the budget of visited keys.
     fn count(&mut self, store: &Store, keys: &KeyRange) -> Result<usize, Refusal> {
         let (count, changes) = self.draft.count(&store.keys, keys);
         self.visit(changes + count / COUNTED_PER_VISIT)?;
@@ -288,7 +299,7 @@ impl<'a> Run<'a> {
         Ok(())
     }
 
-    /// Changes the store. If anything changes, it gets a new revision.
+    /// Applies the draft to the store. If any key changes, the store gets a new revision.
     pub(super) fn commit(self, store: &mut Store) {
         let changes = self.draft.apply(store);
         if !changes.is_empty() {

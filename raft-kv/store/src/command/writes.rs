@@ -1,4 +1,4 @@
-//! What a command may write, as it declares before it is executed.
+//! The writes that a command declares before it is executed.
 //!
 //! Quotas and alarms read this declaration, so they apply to a new command without knowing it.
 //! Debug builds compare each declaration with the effect of its command.
@@ -13,14 +13,14 @@ use raft_kv_api::{CommandReply, Condition, LeaseId};
 use crate::Store;
 use crate::item::Item;
 
-/// The most that a command may write.
+/// An upper bound on the writes of a command.
 pub(crate) enum Writes<'a> {
-    /// The command sets a key. Quotas apply, and every alarm refuses it.
+    /// The command sets a key. Quotas apply, and every alarm rejects it.
     Key(KeyWrite<'a>),
-    /// The command grants a lease, by executing a `Grant`, which applies the quota for leases. Every
-    /// alarm refuses it.
+    /// The command grants a lease, by executing a `Grant`, which applies the quota for leases.
+    /// Every alarm rejects it.
     Lease,
-    /// The command removes keys, leases or history. Only a corruption alarm refuses it.
+    /// The command removes keys, leases or history. Only a corruption alarm rejects it.
     Deletion,
     /// The command adds no key or lease, and the cluster needs it even during an alarm.
     Maintenance,
@@ -35,7 +35,7 @@ pub(crate) enum Writes<'a> {
 
 /// A key that a command may set.
 pub(crate) struct KeyWrite<'a> {
-    /// The key. It is owned if the command computes it.
+    /// The key to set. It is `Cow::Owned` if the command computes the key.
     pub(crate) key: Cow<'a, Bytes>,
     pub(crate) value: ValueWrite<'a>,
     /// The lease to bind the key to; 0 for none.
@@ -53,7 +53,8 @@ pub(crate) enum ValueWrite<'a> {
         /// The largest length of the whole value, in bytes. It should be close to the real length:
         /// if this much does not fit, the store counts as full for all users.
         len_max: usize,
-        /// The value, unless the command computes it. Recovery repairs corrupt values with it.
+        /// The new value, if the command contains it literally. Recovery repairs corrupt values
+        /// with it.
         literal: Option<&'a Bytes>,
     },
 }
@@ -108,7 +109,7 @@ impl<'a> Writes<'a> {
             "a command must keep the quota for leases"
         );
 
-        let may_grant = self.all().any(|it| matches!(it, Self::Lease));
+        let may_grant = self.all().any(|writes| matches!(writes, Self::Lease));
         assert!(
             may_grant || store.lease_count() <= lease_count,
             "a command must declare that it grants a lease"
@@ -116,7 +117,7 @@ impl<'a> Writes<'a> {
 
         let may_delete = self
             .all()
-            .any(|it| matches!(it, Self::Deletion | Self::Maintenance));
+            .any(|writes| matches!(writes, Self::Deletion | Self::Maintenance));
         let mut by_key = BTreeMap::<&[u8], Vec<_>>::new();
         for write in self.keys() {
             by_key.entry(&write.key).or_default().push(write);
@@ -140,13 +141,13 @@ impl<'a> Writes<'a> {
             assert!(
                 writes
                     .iter()
-                    .any(|it| after.value_len() <= it.value_len_max(before)),
+                    .any(|write| after.value_len() <= write.value_len_max(before)),
                 "a command must declare the largest length of each value"
             );
             assert!(
                 writes
                     .iter()
-                    .any(|it| after.metadata().lease == it.lease_after(before)),
+                    .any(|write| after.metadata().lease == write.lease_after(before)),
                 "a command must declare the lease of each key"
             );
         }

@@ -150,12 +150,15 @@ impl<T: Keyed + Clone> CowMap<T> {
     pub(super) fn unshared_leaves(&self, other: &Self) -> usize {
         let shared: Vec<_> = other.iter().leaves().map(<[T]>::as_ptr).collect();
         let leaves = self.iter().leaves();
-        leaves.filter(|it| !shared.contains(&it.as_ptr())).count()
+        leaves
+            .filter(|leaf| !shared.contains(&leaf.as_ptr()))
+            .count()
     }
 }
 
 impl CowMap<Item> {
-    /// Like `iter`, but faster for a caller who reads each item.
+    /// Like `iter`, but prefetches the items of each leaf, which is faster if the caller reads
+    /// every item.
     pub(super) fn iter_prefetching(&self) -> impl Iterator<Item = &Item> {
         self.iter().leaves().flat_map(|items| {
             Item::prefetch(items.iter());
@@ -163,13 +166,12 @@ impl CowMap<Item> {
         })
     }
 
-    /// Loads the data that looking up these keys needs into the processor's caches. A lookup spends
-    /// most of its time waiting for memory, at several places that depend on each other. This does
-    /// each step for all keys before the next step, so the processor waits for many keys at the
-    /// same time.
+    /// Prefetches the data that lookups of these keys need into the CPU caches. A lookup spends
+    /// most of its time on a chain of dependent cache misses. This function does each step for all
+    /// keys before the next step, so the CPU overlaps the misses of many keys.
     pub(super) fn prefetch(&self, keys: &[&[u8]]) {
         let leaves: Vec<_> = keys.iter().map(|key| self.root.leaf_of(key)).collect();
-        // The results do not matter. This only keeps the compiler from removing the reads.
+        // The sums do not matter. `black_box` only keeps the compiler from removing the reads.
         black_box(leaves.iter().map(|items| items.len()).sum::<usize>());
 
         let mut items = Vec::with_capacity(keys.len());
@@ -185,14 +187,15 @@ impl CowMap<Item> {
     }
 }
 
-/// Consecutive items of a map. It descends from the root once for each leaf, so it needs no stack.
+/// An iterator over consecutive items of a map. It descends from the root once for each leaf, so it
+/// needs no stack.
 pub(super) struct Iter<'a, T> {
     root: &'a Node<T>,
-    /// The rest of the leaf at the front.
+    /// The remaining items of the leaf at the front of the range.
     front: &'a [T],
     /// The positions of the items that are in neither `front` nor `back`.
     between: Range<usize>,
-    /// The rest of the leaf at the back.
+    /// The remaining items of the leaf at the back of the range.
     back: &'a [T],
 }
 

@@ -1,4 +1,4 @@
-//! The nodes of the tree. All leaves have the same depth, and only the root may be empty.
+//! The nodes of the B+ tree. All leaves have the same depth, and only the root may be empty.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -19,21 +19,23 @@ pub(super) enum Node<T> {
     Branch(Arc<SortedVec<Child<T>>>),
 }
 
-/// A node, with what its parent knows about it.
+/// A child of a branch: a node with its lower key bound and its number of items.
 #[derive(Clone)]
 pub(super) struct Child<T> {
-    /// No key below the node is lower, and all keys below the nodes before it are lower.
+    /// The separator key. No key in this subtree is lower, and all keys in the preceding subtrees
+    /// are lower.
     pub(super) start: Arc<[u8]>,
     /// The number of items below the node.
     pub(super) len: usize,
     pub(super) node: Node<T>,
 }
 
-/// Where an item is inserted.
+/// How an insertion finds the position of its item.
 #[derive(Clone, Copy)]
 pub(super) enum Place {
+    /// Search for the item's key.
     ByKey,
-    /// The caller knows that the key is higher than all others.
+    /// Append the item without a search, because its key is higher than all others.
     Last,
 }
 
@@ -66,7 +68,7 @@ impl<T: Keyed + Clone> Child<T> {
 }
 
 impl<T: Keyed + Clone> Node<T> {
-    /// A new root above the two parts of the old root.
+    /// Creates a new root above the two halves of a split root.
     pub(super) fn above(first: Child<T>, second: Child<T>) -> Self {
         let mut children = SortedVec::default();
         children.insert_at(0, first);
@@ -82,7 +84,7 @@ impl<T: Keyed + Clone> Node<T> {
         }
     }
 
-    /// The leaf that has a key, or would get it.
+    /// The leaf that contains a key, or into which the key would be inserted.
     pub(super) fn leaf_of(&self, key: &[u8]) -> &SortedVec<T> {
         let mut node = self;
         loop {
@@ -112,7 +114,7 @@ impl<T: Keyed + Clone> Node<T> {
         }
     }
 
-    /// The items of the leaf that has `position`, as far as they are `within` these positions.
+    /// The items of the leaf that contains `position`, limited to the positions in `within`.
     pub(super) fn items_around(&self, position: usize, within: &Range<usize>) -> &[T] {
         let mut node = self;
         // The position of the first item below `node`.
@@ -143,7 +145,7 @@ impl<T: Keyed + Clone> Node<T> {
         }
     }
 
-    /// Inserts an item. If the node becomes too wide, returns its second part.
+    /// Inserts an item. If the node becomes too wide, splits it and returns the new right sibling.
     pub(super) fn insert(&mut self, item: T, place: Place) -> Option<Child<T>> {
         let split_off = match self {
             Self::Leaf(items) => {
@@ -172,7 +174,7 @@ impl<T: Keyed + Clone> Node<T> {
         }
     }
 
-    /// Replaces a root that has less than two children.
+    /// Collapses the root while it is a branch with fewer than two children.
     pub(super) fn remove_needless_levels(&mut self) {
         while let Self::Branch(children) = self
             && children.len() < 2
@@ -196,7 +198,7 @@ impl<T: Keyed + Clone> Node<T> {
     }
 }
 
-/// The children of a branch.
+/// Operations on the children of a branch.
 impl<T: Keyed + Clone> SortedVec<Child<T>> {
     fn child(&self, at: usize) -> &Child<T> {
         self.get(at).expect("a branch has this child")
@@ -206,7 +208,7 @@ impl<T: Keyed + Clone> SortedVec<Child<T>> {
         self.get_mut(at).expect("a branch has this child")
     }
 
-    /// The index of the child that has a key, or would get it.
+    /// The index of the child that contains a key, or into which the key would be inserted.
     fn child_for(&self, key: &[u8]) -> usize {
         self.find(key).unwrap_or_else(|next| next.saturating_sub(1))
     }

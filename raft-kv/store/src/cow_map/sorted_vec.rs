@@ -1,4 +1,4 @@
-//! A sorted vector with an index for fast searches.
+//! The sorted vector in each B+ tree node. It caches four bytes of each key for fast searches.
 
 use std::cmp::Ordering;
 use std::ops::Range;
@@ -14,8 +14,8 @@ pub(super) struct SortedVec<T> {
     /// The length of a prefix that all keys share, in bytes. It may be shorter than the longest
     /// such prefix.
     common: usize,
-    /// For each key, the four bytes after that prefix. Most comparisons are decided by these words
-    /// alone, so a search rarely reads the keys, which are elsewhere in memory.
+    /// For each key, the four bytes after the common prefix. Most comparisons are decided by these
+    /// words alone, so a search rarely reads the keys, which are elsewhere in memory.
     words: Vec<u32>,
     things: Vec<T>,
 }
@@ -39,7 +39,7 @@ impl<T: Keyed> SortedVec<T> {
         self.things.get(at)
     }
 
-    /// For changes that keep the key.
+    /// The element at a position. The caller must not change its key.
     pub(super) fn get_mut(&mut self, at: usize) -> Option<&mut T> {
         self.things.get_mut(at)
     }
@@ -95,8 +95,8 @@ impl<T: Keyed> SortedVec<T> {
         }
     }
 
-    /// The element at the position where the words alone place a key. Usually it has this key, if
-    /// the key exists.
+    /// Guesses the element of a key from the cached words alone. The guess is usually right if the
+    /// key exists.
     pub(super) fn near(&self, key: &[u8]) -> Option<&T> {
         let word = word(key, self.common);
         self.get(self.words.partition_point(|other| *other < word))
@@ -116,7 +116,7 @@ impl<T: Keyed> SortedVec<T> {
         self.words.insert(at, word);
         self.things.insert(at, thing);
 
-        // Without the common prefix in the new key, all words are wrong.
+        // If the new key lacks the common prefix, all cached words must be computed again.
         if !fits {
             self.set_words();
         }

@@ -1,4 +1,4 @@
-//! The changes of the last revisions, for watches and for reads at an older revision.
+//! The revision history (MVCC) in memory, for watches and for reads at an older revision.
 //!
 //! ```text
 //!  compacted               first            replicated            newest
@@ -36,16 +36,16 @@ use search::{OpenRuns, Runs, open_runs, unsorted};
 /// The approximate memory of a change without its items, in bytes.
 const CHANGE_OVERHEAD_BYTES: u64 = 96;
 
-/// The most bytes of keys that a condition compares. The size of the history does not limit them,
-/// because a key counts there only when it is changed or deleted.
+/// The most bytes of changed keys that a condition searches in the history. The history's size
+/// limit does not bound them, because a key counts there only when it is overwritten or deleted.
 const SEARCHED_KEY_BYTES_MAX: u64 = 16 << 20;
 
 /// A change of a key at one revision: the item before and after. At least one of them exists.
 #[derive(Clone, Debug)]
 pub struct KeyChange {
-    /// None if the key was created.
+    /// The item before the change. `None` if the change created the key.
     pub before: Option<Item>,
-    /// None if the key was deleted.
+    /// The item after the change. `None` if the change deleted the key.
     pub after: Option<Item>,
 }
 
@@ -73,7 +73,7 @@ impl KeyChange {
         }
     }
 
-    /// The old item and the new one, as far as they exist.
+    /// The old item and the new item, whichever exist.
     pub fn items(&self) -> impl Iterator<Item = &Item> {
         self.before.iter().chain(&self.after)
     }
@@ -92,7 +92,8 @@ impl KeyChange {
         self.item().is_some_and(|item| keys.contains(item.key()))
     }
 
-    /// The change as a watcher receives it. Without `want_previous`, the previous value is empty.
+    /// Converts the change into a watch event. Without `want_previous`, the previous value is
+    /// empty.
     pub fn event(&self, want_previous: bool, fetch: Fetch<'_>) -> Option<Event> {
         let before = self.before.as_ref().map(|item| {
             if want_previous {
@@ -121,7 +122,7 @@ pub(super) enum KeyChanges {
 impl From<Vec<KeyChange>> for KeyChanges {
     fn from(mut events: Vec<KeyChange>) -> Self {
         match events.pop() {
-            // The usual case, without an allocation.
+            // A single change is the usual case, and needs no allocation.
             Some(one) if events.is_empty() => Self::One(one),
             last => Self::Many(events.into_iter().chain(last).collect()),
         }
@@ -145,24 +146,26 @@ impl Deref for KeyChanges {
     }
 }
 
-/// The changes of one revision. The numbers spare a look at the items when the revision is old.
+/// The changes of one revision, with their cached hash and size. So removing an old revision does
+/// not have to read its items.
 #[derive(Clone)]
 struct RevisionChanges {
     events: KeyChanges,
     hash: u64,
-    /// The memory that the changes retain.
+    /// The memory that the changes retain, in bytes.
     bytes: u64,
     /// The totals of all earlier revisions that were in memory.
     before: Totals,
     runs: Runs,
 }
 
-/// Sums over revisions, in bytes. The difference of two totals describes the revisions between.
+/// Running totals over all revisions so far, in bytes. The difference of two totals describes the
+/// revisions between them.
 #[derive(Clone, Copy, Default)]
 struct Totals {
-    /// See [`History::size`].
+    /// The size of the changes with their old and new items; see [`History::size_bytes`].
     size: u64,
-    /// See [`History::added`].
+    /// The size of only the new items; see [`History::added_bytes`].
     added: u64,
     /// The lengths of the changed keys.
     key_bytes: u64,
@@ -185,27 +188,28 @@ impl RevisionChanges {
         keys.map(|key| key.len() as u64).sum()
     }
 
-    /// The size of the new items.
+    /// The size of the items that this revision has put, in bytes.
     fn added(&self) -> u64 {
         let after = self.events.iter().flat_map(|change| &change.after);
         after.map(Item::bytes).sum()
     }
 }
 
-/// The result of [`History::changes`].
+/// A page of changes that [`History::changes`] has found for a watcher.
 #[derive(Debug, Default)]
 pub struct FoundChanges {
-    /// Whole revisions, in ascending order.
+    /// The matching changes, as whole revisions in ascending order.
     pub changes: Vec<Change>,
-    /// The revision to continue from.
+    /// The revision from which the next search continues.
     pub next: Revision,
-    /// The revisions whose events lack values, because these are evicted.
+    /// The revisions whose events lack values, because the values are evicted.
     pub incomplete: BTreeSet<Revision>,
     /// The work of the search, as a number of visited changes.
     pub work: usize,
 }
 
-/// Changes that have left the history. Dropping them may take long.
+/// Changes that were removed from the history. Dropping them may take long, so the caller can move
+/// that to another thread.
 pub struct Released(#[expect(dead_code, reason = "it is only dropped")] Vec<RevisionChanges>);
 
 impl fmt::Debug for Released {
@@ -214,22 +218,24 @@ impl fmt::Debug for Released {
     }
 }
 
-/// The changes that are in memory. Clones are cheap, and share them.
+/// The recent revisions that are in memory, with their changes. Clones are cheap, and share the
+/// changes.
 #[derive(Clone)]
 pub struct History {
     compacted: Revision,
-    /// The first revision in `kept`.
+    /// The oldest revision that is in memory.
     first: Revision,
     /// The first revision whose changes are part of the replicated state.
     replicated: Revision,
     kept: CowQueue<RevisionChanges>,
-    /// The memory and the hash of the replicated changes.
+    /// The memory that the replicated changes retain, in bytes.
     bytes: u64,
+    /// The hash of the replicated changes.
     hash: HashSum,
     /// The totals of all revisions that were in memory.
     totals: Totals,
     open_runs: OpenRuns,
-    /// Whether changes stay until they are released. Not part of the state.
+    /// Whether old revisions stay in memory until they are released. It is not replicated.
     pub(super) keeps: bool,
 }
 
@@ -240,15 +246,15 @@ impl fmt::Debug for History {
 }
 
 impl History {
-    /// The history of a store at this revision, without changes.
+    /// Creates the history of a store that is at `revision`, without any changes.
     pub(super) fn beginning_at(revision: Revision) -> Self {
         let mut history = Self::empty(revision, revision);
         history.restore(Vec::new());
         history
     }
 
-    /// A history that still lacks the changes of its first revision. Add them with
-    /// [`restore`](Self::restore).
+    /// Creates a history that still lacks the changes of its first revision. Add them with
+    /// [`append_revision`](Self::append_revision).
     pub(super) fn empty(compacted: Revision, first: Revision) -> Self {
         Self {
             compacted,
@@ -263,7 +269,7 @@ impl History {
         }
     }
 
-    /// The revision before which a client has discarded the history.
+    /// The compacted revision: a client's `Compact` has discarded the history before it.
     pub fn compacted(&self) -> Revision {
         self.compacted
     }
@@ -283,17 +289,17 @@ impl History {
         self.replicated
     }
 
-    /// The revision of the store.
+    /// The newest revision, which is the store's current revision.
     pub fn newest(&self) -> Revision {
         self.next() - 1
     }
 
-    /// The revision of the next changes.
+    /// The revision that the next changes get.
     fn next(&self) -> Revision {
         self.first + self.kept.len() as u64
     }
 
-    /// The revisions in memory from this one on.
+    /// The changes of each revision in memory, from `revision` on.
     fn starting_at(&self, revision: Revision) -> impl Iterator<Item = &RevisionChanges> {
         let skipped = usize::try_from(revision.saturating_sub(self.first));
         self.kept.after(skipped.unwrap_or(usize::MAX))
@@ -305,7 +311,8 @@ impl History {
         self.kept.get(usize::try_from(position).ok()?)
     }
 
-    /// The totals of the revisions before this revision, or before the first revision in memory.
+    /// The running totals before `revision`, or before the first revision in memory if that is
+    /// later.
     fn totals_before(&self, revision: Revision) -> Totals {
         let changes = self.get(revision.max(self.first));
         changes.map_or(self.totals, |changes| changes.before)
@@ -318,8 +325,9 @@ impl History {
         before(to).saturating_sub(before(from))
     }
 
-    /// Like [`size`](Self::size), for only the new items. Keeping the revisions costs about this
-    /// much more memory, because each old item was there before them, or is one of the new items.
+    /// Like [`size_bytes`](Self::size_bytes), but counts only the new items. Keeping the revisions
+    /// costs about this much more memory, because each old item existed before them, or is one of
+    /// the new items.
     pub fn added(&self, from: Revision, to: Revision) -> u64 {
         let before = |revision| self.totals_before(revision).added;
         before(to).saturating_sub(before(from))
@@ -353,7 +361,7 @@ impl History {
         self.iter_from(self.replicated)
     }
 
-    /// The revisions in memory from this one on, with their changes.
+    /// The revisions in memory from `from` on, with their changes.
     pub fn iter_from(&self, from: Revision) -> impl Iterator<Item = (Revision, &[KeyChange])> {
         let revisions = from.max(self.first)..;
         revisions.zip(self.starting_at(from).map(|changes| &*changes.events))
@@ -378,14 +386,14 @@ impl History {
         (self.next() - self.replicated) as usize
     }
 
-    /// The changes of a replicated revision, and its position.
+    /// The position of a revision among the replicated revisions, and its changes.
     pub(super) fn at(&self, revision: Revision) -> Option<(usize, &[KeyChange])> {
         let nth = usize::try_from(revision.checked_sub(self.replicated)?).ok()?;
         Some((nth, &self.get(revision)?.events))
     }
 
-    /// Adds the changes of the next revision. Discards nothing, because a snapshot is within the
-    /// limits.
+    /// Appends the changes of the next revision, without enforcing the limits. A restored snapshot
+    /// is within the limits already.
     pub(super) fn restore(&mut self, events: impl Into<KeyChanges>) {
         let changes = RevisionChanges::new(self.next(), events.into(), self.totals);
         let added = changes.added();
@@ -425,7 +433,8 @@ impl History {
         let mut new = RevisionChanges::new(revision, events.into(), old.before);
         new.runs = unsorted(&old.runs);
         let freed = old.bytes - new.bytes;
-        // The size of the revision is the distance to the next one, which stays where it is.
+        // A revision's size is the difference between its totals and the next revision's, which
+        // stay unchanged.
         new.before.size += freed;
 
         if revision >= self.replicated {
@@ -436,7 +445,8 @@ impl History {
         *old = new;
     }
 
-    /// Takes the oldest revision out of the replicated state.
+    /// Removes the oldest revision from the replicated state, and from memory unless old revisions
+    /// are retained.
     fn retire_one(&mut self) {
         let oldest = self.get(self.replicated);
         let (bytes, hash) = oldest.map_or((0, 0), |changes| (changes.bytes, changes.hash));
@@ -458,7 +468,7 @@ impl History {
         Released(revisions.filter_map(|_| self.kept.pop_front()).collect())
     }
 
-    /// Checks that a revision can be read.
+    /// Checks that a revision is neither compacted, nor released from memory, nor in the future.
     pub(super) fn check(&self, revision: Revision) -> Result<(), RevisionError> {
         let oldest = self.oldest();
         let newest = self.newest();
@@ -477,7 +487,7 @@ impl History {
         keys: &KeyRange,
     ) -> BTreeMap<&[u8], Option<&Item>> {
         let mut found = BTreeMap::new();
-        // The changes of the revision itself have already happened at that time.
+        // The state at a revision includes that revision's own changes, so start after it.
         for change in self.changes_of(keys, revision + 1) {
             if let Some(key) = change.key() {
                 // The first change after the revision has the item at that revision.
@@ -500,7 +510,7 @@ impl History {
 
     /// Whether a revision from `from` on may have changed a key in a range.
     ///
-    /// That is assumed if one of these revisions is not replicated, or if their keys exceed
+    /// The result is true if one of these revisions is not replicated, or if their keys exceed
     /// [`SEARCHED_KEY_BYTES_MAX`]. So all nodes agree, however much history they keep.
     fn may_have_changed(&self, keys: &KeyRange, from: Revision) -> bool {
         from < self.replicated
@@ -513,11 +523,11 @@ impl History {
         self.get(revision).map_or(0, |changes| changes.events.len())
     }
 
-    /// The changes from a revision on, of the given keys or of all keys. Stops after about
+    /// Returns the changes from a revision on, of the given keys or of all keys. Stops after about
     /// `bytes_max` bytes or `scanned_max` visited changes, so the result may be empty though there
-    /// are more. If there are changes, it visits at least one revision. A later one with more than
-    /// `scanned_max` changes is left for the next call. Compacted changes are returned while they are still
-    /// in memory.
+    /// are more. If there are changes, it visits at least one revision. A later revision with more
+    /// than `scanned_max` changes is left for the next call. Compacted changes are returned while
+    /// they are still in memory.
     ///
     /// # Errors
     /// [`RevisionError::Compacted`] if `from` is no longer in memory.
@@ -566,7 +576,8 @@ impl History {
                 found.changes.push(Change { revision, events });
             }
 
-            // Also without a match, so that the caller does not visit these revisions again.
+            // Advance even without a match, so that the caller does not visit these revisions
+            // again.
             found.next = visit.next;
             found.work += visit.work;
         }

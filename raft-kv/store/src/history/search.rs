@@ -11,19 +11,22 @@ use raft_kv_api::{KeyRange, Revision};
 use super::{History, KeyChange};
 use crate::item::Item;
 
-/// A run ends with the revision that gives it this number of changes.
+/// A long run ends with the revision that brings it to this number of changes.
 const LONG_RUN_CHANGES: usize = 4096;
+/// A short run ends with the revision that brings it to this number of changes.
 const SHORT_RUN_CHANGES: usize = 64;
 
 /// A lookup in a run is as much work as visiting this number of changes.
 const LOOKUP_WORK: usize = 8;
 
-/// The long run and the short run that start at a revision, as far as they are complete.
+/// The long run and the short run that start at a revision. Each is `None` unless such a run is
+/// complete.
 pub(super) type Runs = [Option<Arc<Run>>; 2];
 
-/// Consecutive revisions. The first revision owns the run, so the run leaves the memory with it.
+/// An index of the keys that consecutive revisions have changed. The first revision owns the run,
+/// so the run is freed with that revision.
 pub(super) struct Run {
-    /// The revision after the run.
+    /// The first revision after the run.
     end: Revision,
     /// An item for each key that the run changes, in the order of the keys.
     keys: OnceLock<Box<[Item]>>,
@@ -36,7 +39,7 @@ impl Run {
     }
 }
 
-/// A run that is not complete yet.
+/// A run to which new revisions are still added.
 #[derive(Clone, Copy)]
 pub(super) struct OpenRun {
     first: Revision,
@@ -55,14 +58,15 @@ pub(super) fn unsorted(runs: &Runs) -> Runs {
         .map(|run| run.as_ref().map(|run| Run::until(run.end)))
 }
 
-/// A step of a [search](History::search).
+/// One step of a [search](History::search), which visits a revision or skips a run of revisions.
 #[derive(Debug)]
 pub struct Visit<'a> {
-    /// The first revision that the step has passed.
+    /// The visited revision, or the first of the skipped revisions.
     pub revision: Revision,
-    /// All changes of that revision, also of other keys. Empty if the step has skipped revisions.
+    /// All changes of the visited revision, also of other keys. Empty if the step has skipped
+    /// revisions.
     pub changes: &'a [KeyChange],
-    /// The revision after the step.
+    /// The revision at which the search continues.
     pub next: Revision,
     /// The work of the step, as a number of visited changes.
     pub work: usize,
@@ -91,8 +95,9 @@ impl History {
         keys: &'k KeyRange,
         from: Revision,
     ) -> impl Iterator<Item = &'a KeyChange> + use<'a, 'k> {
-        let changes = self.search(Some(keys), from).flat_map(|it| it.changes);
-        changes.filter(|change| change.concerns(keys))
+        self.search(Some(keys), from)
+            .flat_map(|visit| visit.changes)
+            .filter(|change| change.concerns(keys))
     }
 
     fn visit(&self, keys: Option<&KeyRange>, revision: Revision) -> Option<Visit<'_>> {
@@ -103,7 +108,10 @@ impl History {
             for run in kept.runs.iter().flatten() {
                 let items = self.keys_of(run, revision, &mut work);
                 let first = items.partition_point(|item| item.key() < keys.start());
-                if !items.get(first).is_some_and(|it| keys.contains(it.key())) {
+                if !items
+                    .get(first)
+                    .is_some_and(|item| keys.contains(item.key()))
+                {
                     return Some(Visit {
                         revision,
                         changes: &[],
@@ -129,7 +137,8 @@ impl History {
             return items;
         }
 
-        // Outside of `get_or_init`, so that the node loop never waits for another thread.
+        // Sort the keys outside of `get_or_init`, so that the node loop never waits for another
+        // thread.
         let revisions = self.starting_at(first).take((run.end - first) as usize);
         let changes = revisions.flat_map(|changes| changes.events.iter());
         let mut items: Vec<&Item> = changes.filter_map(KeyChange::item).collect();
@@ -142,8 +151,8 @@ impl History {
             .get_or_init(|| items.into_iter().cloned().collect())
     }
 
-    /// Prepares for a next revision with this number of changes. A large revision begins a run, so
-    /// that each search can skip it.
+    /// Ends the open short run if the next revision has many changes. That revision then begins a
+    /// run, so that each search can skip it.
     pub(super) fn end_runs_before(&mut self, changes: usize) {
         if changes >= SHORT_RUN_CHANGES {
             self.end_runs([LONG_RUN_CHANGES, 1]);
@@ -255,7 +264,7 @@ mod tests {
 
         let keys = KeyRange::Key("quiet".into());
         assert_eq!(history.changes_of(&keys, 3).count(), 1);
-        let work: usize = history.search(Some(&keys), 3).map(|it| it.work).sum();
+        let work: usize = history.search(Some(&keys), 3).map(|visit| visit.work).sum();
         assert!(work < 2000, "{work}");
     }
 }

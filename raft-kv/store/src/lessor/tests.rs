@@ -385,7 +385,9 @@ proptest! {
             match step {
                 0..=4 => (0..number).for_each(|_| cluster.pass(1000)),
                 5 | 6 => cluster.commit(number as usize % 3),
-                7 | 8 => drop(cluster.renew()),
+                7 | 8 => {
+                    let _ = cluster.renew();
+                }
                 _ => cluster.change_leader(),
             }
         }

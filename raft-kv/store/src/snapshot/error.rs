@@ -1,4 +1,4 @@
-//! Errors of snapshots of the store.
+//! The errors of restoring the store from a snapshot.
 
 use std::{fmt, io};
 
@@ -10,7 +10,7 @@ use super::STORE_SNAPSHOT_VERSION;
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum StoreSnapshotError {
-    /// The reader failed.
+    /// Reading the snapshot failed with an I/O error.
     #[error("snapshot of the store, {place}: {source}")]
     Io {
         /// The position in the snapshot.
@@ -24,9 +24,9 @@ pub enum StoreSnapshotError {
          {STORE_SNAPSHOT_VERSION}; start raft-kv {release} or later on this data directory"
     )]
     UnknownVersion {
-        /// The format version.
+        /// The format version of the snapshot.
         version: u8,
-        /// The release that last raised the cluster version.
+        /// The release that last upgraded the cluster version.
         release: String,
     },
     /// The cluster has a version that this release does not support.
@@ -35,9 +35,9 @@ pub enum StoreSnapshotError {
          start raft-kv {release} or later on this data directory"
     )]
     ClusterVersionTooNew {
-        /// The cluster version.
+        /// The cluster version in the snapshot.
         version: u16,
-        /// The release that raised it.
+        /// The release that upgraded the cluster to that version.
         release: String,
         /// The newest cluster version that this release supports.
         version_max: u16,
@@ -53,9 +53,9 @@ pub enum StoreSnapshotError {
     TooLarge {
         /// The position in the snapshot.
         place: StoreSnapshotPosition,
-        /// The length in bytes.
+        /// The length that the snapshot declares, in bytes.
         bytes: u64,
-        /// The limit in bytes.
+        /// The maximum length, in bytes.
         max: u64,
     },
     /// A field has an impossible value.
@@ -63,16 +63,17 @@ pub enum StoreSnapshotError {
     Malformed {
         /// The position in the snapshot.
         place: StoreSnapshotPosition,
-        /// What is wrong.
+        /// The description of the invalid field.
         detail: &'static str,
     },
-    /// There are more bytes after the end.
+    /// Unexpected bytes follow the end of the snapshot.
     #[error("snapshot of the store, {place}: bytes are left over")]
     Remainder {
-        /// The position of the end.
+        /// The position at which the snapshot should have ended.
         place: StoreSnapshotPosition,
     },
-    /// The state hash differs, so the content is not what was written.
+    /// The restored state has a different hash than the snapshot records, so the content is
+    /// corrupt.
     #[error(
         "snapshot of the store: its state hash is {written:016x}, and what was read has {read:016x}"
     )]
@@ -86,7 +87,7 @@ pub enum StoreSnapshotError {
 
 impl From<StoreSnapshotError> for io::Error {
     fn from(error: StoreSnapshotError) -> Self {
-        // By the kind, callers tell the snapshot of a newer release from corruption.
+        // The error kind lets callers tell the snapshot of a newer release from corruption.
         let kind = match error {
             StoreSnapshotError::UnknownVersion { .. }
             | StoreSnapshotError::ClusterVersionTooNew { .. } => io::ErrorKind::Unsupported,
@@ -96,12 +97,12 @@ impl From<StoreSnapshotError> for io::Error {
     }
 }
 
-/// A position in a snapshot.
+/// A position in a snapshot, for error messages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct StoreSnapshotPosition {
-    /// The part, such as `head`, `lease`, `key` or `end`.
+    /// The section of the snapshot, such as `head`, `lease`, `key` or `end`.
     pub part: &'static str,
-    /// The number of the item in the part, from 1. 0 if the part has only one.
+    /// The number of the element in the section, from 1. 0 if the section has only one element.
     pub number: u64,
     /// The number of bytes before the position.
     pub offset: u64,

@@ -20,11 +20,11 @@ const STEP_BYTES: usize = 64 << 10;
 /// 0, as for most items.
 const HAS_STEP: u8 = 0x80;
 
-/// Reads fields, and knows its position.
+/// Reads the fields of a snapshot, and tracks the position for error messages.
 pub(super) struct FieldReader<'a> {
     from: BufReader<&'a mut dyn Read>,
     place: StoreSnapshotPosition,
-    /// A buffer for the content of an item.
+    /// A reusable buffer for the key and the value of an item.
     content: Vec<u8>,
 }
 
@@ -41,7 +41,8 @@ impl<'a> FieldReader<'a> {
         }
     }
 
-    /// Sets the current part, for error messages.
+    /// Sets the section of the snapshot that is being read, and the element's number in it, for
+    /// error messages.
     pub(super) fn at(&mut self, part: &'static str, number: u64) {
         self.place.part = part;
         self.place.number = number;
@@ -52,7 +53,7 @@ impl<'a> FieldReader<'a> {
         self.place.offset
     }
 
-    /// Returns an error if a condition is false.
+    /// Returns a [`StoreSnapshotError::Malformed`] at the current position unless `holds` is true.
     pub(super) fn check(
         &self,
         holds: bool,
@@ -94,7 +95,7 @@ impl<'a> FieldReader<'a> {
         Ok(ItemId { revision, step })
     }
 
-    /// Reads a key-value.
+    /// Reads a key-value: both lengths, metadata, key and value.
     pub(super) fn item(&mut self) -> Result<Item, StoreSnapshotError> {
         let key = self.length()?;
         let value = self.length()?;
@@ -108,7 +109,7 @@ impl<'a> FieldReader<'a> {
         Ok(item)
     }
 
-    /// Reads a key-value without its key.
+    /// Reads the metadata and the value of an item whose key is already known.
     pub(super) fn record(&mut self, key: &[u8]) -> Result<Item, StoreSnapshotError> {
         let (numbers, owner) = self.metadata()?;
         let value = self.length()?;
@@ -160,7 +161,7 @@ impl<'a> FieldReader<'a> {
         let place = self.place;
         let failed = |source| StoreSnapshotError::Io { place, source };
 
-        // Only an attempt to read more shows whether this is the end.
+        // Only an attempt to read more shows whether the snapshot ends here.
         let mut next = Vec::new();
         let mut magic = self.from.by_ref().take(SNAPSHOT_TRAILER_MAGIC.len() as u64);
         magic.read_to_end(&mut next).map_err(failed)?;
@@ -171,7 +172,8 @@ impl<'a> FieldReader<'a> {
             return Err(StoreSnapshotError::Remainder { place });
         }
 
-        // The reader verifies the end of its file only when it gets there.
+        // Consume the trailer, because the reader verifies the end of its file only when it gets
+        // there.
         io::copy(&mut self.from, &mut io::sink()).map_err(failed)?;
         Ok(())
     }
@@ -227,12 +229,12 @@ impl<'a> FieldReader<'a> {
 
 const BUFFER_BYTES: usize = 64 << 10;
 
-/// Buffers small fields. Unlike the standard library's `BufWriter`, it does not write again when it
-/// is dropped after an error.
+/// Writes the fields of a snapshot through a buffer. Unlike the standard library's `BufWriter`, it
+/// does not write again when it is dropped after an error.
 pub(super) struct FieldWriter<'a> {
     buffer: Vec<u8>,
     to: &'a mut dyn Write,
-    /// The number of bytes so far.
+    /// The number of bytes written so far, including the buffered bytes.
     offset: usize,
 }
 
@@ -254,7 +256,7 @@ impl<'a> FieldWriter<'a> {
         if self.buffer.len() + bytes.len() > BUFFER_BYTES {
             self.to.write_all(&self.buffer)?;
             self.buffer.clear();
-            // Larger than the buffer, so a copy would only cost time.
+            // A field that is larger than the buffer is written directly, without a copy.
             if bytes.len() > BUFFER_BYTES {
                 return self.to.write_all(bytes);
             }

@@ -1,7 +1,7 @@
-//! The history in a snapshot: the changes of each revision that is kept.
+//! Reads and writes the history section of a snapshot: the changes of each replicated revision.
 //!
-//! Each key-value is written only once. If the item after a change is still the current one, or the
-//! item before it was written by an earlier change, the snapshot only says so.
+//! Each key-value is written only once. If the item after a change is still current, or an earlier
+//! change wrote the item before it, the snapshot has only a reference.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -16,14 +16,14 @@ use crate::Store;
 use crate::history::{History, KeyChange};
 use crate::item::Item;
 
-/// There is no item.
+/// The tag for a missing item: the key did not exist before the change, or was deleted by it.
 const NONE: u8 = 0;
-/// The item follows, or in a checkpoint its id.
+/// The tag for an item that follows inline. In a checkpoint, only its id follows.
 const INLINE: u8 = 1;
-/// The item is elsewhere. Before a change: it is the result of the previous change of the key.
-/// After a change: it is the current item of the key.
+/// The tag for an item that is elsewhere in the snapshot. An old item is the result of the key's
+/// previous change. A new item is the key's current item.
 const REFERENCE: u8 = 2;
-/// A compaction has discarded the item before the change.
+/// The tag for an old item that a compaction has discarded.
 const COMPACTED: u8 = 3;
 
 pub(super) fn write(out: &mut FieldWriter<'_>, history: &History, form: Form) -> io::Result<()> {
@@ -50,18 +50,20 @@ fn first_items(events: &[KeyChange]) -> impl Iterator<Item = &Item> {
     events.iter().take(1).flat_map(KeyChange::items)
 }
 
-/// The items that only the history has, each once.
+/// The overwritten and deleted items that only the history has, each once.
 pub(super) fn past_items(history: &History) -> impl Iterator<Item = &Item> {
-    let changes = history.iter().flat_map(|(_, events)| events);
-    let changes = changes.zip(current_values(history));
-    changes.flat_map(|(change, is_current)| inline(encodings(history, change, is_current)))
+    history
+        .iter()
+        .flat_map(|(_, events)| events)
+        .zip(current_values(history))
+        .flat_map(|(change, is_current)| inline(encodings(history, change, is_current)))
 }
 
 /// The items before and after a change, each with how the snapshot stores it.
 type Encodings<'a> = [(Option<&'a Item>, u8); 2];
 
 fn encodings<'a>(history: &History, change: &'a KeyChange, is_current: bool) -> Encodings<'a> {
-    // Then the change that created the item is in the snapshot too, before this one.
+    // An item from a replicated revision was created by an earlier change in this snapshot.
     let was_left = |item: &Item| item.id().revision >= history.replicated();
     let before = change.before.as_ref();
     let after = change.after.as_ref();
@@ -89,7 +91,8 @@ pub(crate) fn current_values(history: &History) -> Vec<bool> {
     }
 
     let mut is_current = vec![true; count];
-    // Each change knows the item that it replaced. That one is not current any more.
+    // Each change has the item that it replaced. Mark the change that created that item as not
+    // current.
     for past in history.iter().flat_map(|(_, events)| events) {
         if let Some(found) = &past.before
             && let Some((nth, events)) = history.at(found.metadata().mod_revision)
@@ -147,8 +150,8 @@ pub(super) fn read(
     Ok(())
 }
 
-/// Reads the history as far as it is intact. Returns the keys that it names as current, each with
-/// its mod revision.
+/// Reads the history as far as it is intact. Returns the keys whose current items it refers to,
+/// each with its mod revision.
 pub(super) fn current_keys(
     from: &mut FieldReader<'_>,
     store: &Store,
@@ -194,7 +197,7 @@ fn read_key(
         NONE => None,
         // The item before a change comes from an earlier revision.
         INLINE => Some(read_item(from, items, &key, revision.saturating_sub(1))?),
-        // That change is in the history too, and was read before this one.
+        // The key's previous change is in the history too, and was already read.
         REFERENCE => {
             let item = left.get(&key).cloned().flatten();
             Some(item.ok_or_else(|| from.malformed("no change before it left anything"))?)
@@ -214,7 +217,7 @@ fn read_key(
         _ => return Err(from.malformed("a place of an unknown kind")),
     };
 
-    // The snapshot may be malicious, so check what is true after every command.
+    // The snapshot may be malicious, so check the invariants that hold after every command.
     let changed = after
         .as_ref()
         .is_none_or(|item| item.metadata().mod_revision == revision);

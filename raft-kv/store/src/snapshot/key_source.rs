@@ -1,4 +1,5 @@
-//! Where a store that is being restored gets its keys, and where it keeps their values.
+//! The sources of items for a restore: the snapshot itself, a checkpoint's data files, or the
+//! original store. Also decides which large values stay on disk.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -15,8 +16,8 @@ use crate::{ItemIds, Store};
 /// The number of items that are prefetched together.
 const PREFETCHED: usize = 64;
 
-/// What the next restore uses besides the snapshot. By default, the snapshot has all keys, and all
-/// values go into memory.
+/// The inputs of the next restore besides the snapshot. By default, the snapshot has all items, and
+/// all values go into memory.
 #[derive(Clone, Default)]
 pub(crate) struct KeySource {
     /// The file of the snapshot, if some values may stay in it.
@@ -42,15 +43,15 @@ impl KeySource {
 #[derive(Clone)]
 pub struct ValuesInFile {
     file: Arc<dyn ValueFile>,
-    /// How much was read of the file.
+    /// The offset in the file up to which the reader has read.
     position: Arc<AtomicU64>,
     /// How many more bytes of large values go into memory.
     memory_left: u64,
 }
 
 impl ValuesInFile {
-    /// `reader` reads the content of `file` at `offset`. Use only the returned reader from now
-    /// on, without a buffer around it.
+    /// Wraps `reader`, which reads the content of `file` from `offset` on, to track the offsets of
+    /// values. Use only the returned reader from now on, without a buffer around it.
     pub fn new(
         file: Arc<dyn ValueFile>,
         reader: impl io::Read,
@@ -81,7 +82,7 @@ impl<R: io::Read> io::Read for Counting<R> {
 }
 
 impl Store {
-    /// Lets the next restore leave values in its file.
+    /// Lets the next restore leave large values in the snapshot file, instead of loading them.
     pub fn leave_values_in(&mut self, file: ValuesInFile) {
         self.key_source.file = Some(file);
     }
@@ -92,14 +93,17 @@ impl Store {
     }
 }
 
-/// Gets the items of a snapshot from their source.
+/// Reads the items during a restore, from the snapshot or from another source.
 pub(super) enum ItemReader {
+    /// The snapshot contains the items.
     Inline {
-        /// The file, if values may stay in it, and the offset of the store in it.
+        /// The snapshot file, if values may stay in it, and the offset of the store in that file.
         file: Option<(ValuesInFile, u64)>,
     },
-    /// The snapshot has the items, and these keys should have equal ones.
+    /// The snapshot contains the items, but equal items of the original store are shared instead,
+    /// to save memory.
     Shared(Keys),
+    /// The snapshot is a checkpoint, and the caller has supplied its items.
     Supplied {
         keys: std::vec::IntoIter<Item>,
         /// The items that only the history has.
@@ -108,7 +112,8 @@ pub(super) enum ItemReader {
 }
 
 impl ItemReader {
-    /// Call it before anything of the store is read.
+    /// Creates the reader. Call this before any byte of the store is read, because it records the
+    /// store's offset.
     pub(super) fn new(source: KeySource) -> Self {
         if let Some(original) = source.original {
             return Self::Shared(original);
@@ -130,7 +135,8 @@ impl ItemReader {
         }
     }
 
-    /// Reads what a checkpoint has instead of its keys.
+    /// For a checkpoint, reads the list of history-only ids, and uses it to separate the supplied
+    /// items into current and old items.
     pub(super) fn begin_keys(
         &mut self,
         from: &mut FieldReader<'_>,
@@ -152,7 +158,7 @@ impl ItemReader {
         Ok(())
     }
 
-    /// The item of the next key.
+    /// Reads the item of the next current key.
     pub(super) fn key(&mut self, from: &mut FieldReader<'_>) -> Result<Item, StoreSnapshotError> {
         match self {
             Self::Inline { file } => Ok(placed(from.item()?, file, from)),
@@ -172,7 +178,7 @@ impl ItemReader {
         }
     }
 
-    /// The next item that only the history has.
+    /// Reads the next item that only the history has.
     pub(super) fn past(
         &mut self,
         from: &mut FieldReader<'_>,
@@ -194,7 +200,7 @@ fn placed(item: Item, file: &mut Option<(ValuesInFile, u64)>, from: &FieldReader
     if let (Some((values, start)), Some(digest)) = (file, item.value_digest()) {
         let length = digest.length as u64;
         if length > values.memory_left {
-            // The value is the last field.
+            // The value is the last field of an item, so it ends at the current offset.
             let file = values.file.clone();
             let offset = *start + from.offset() - length;
             item.set_value_address(ValueAddress { file, offset });
@@ -206,8 +212,8 @@ fn placed(item: Item, file: &mut Option<(ValuesInFile, u64)>, from: &FieldReader
     item
 }
 
-/// Comparing two items reads two distant places in memory. So most comparisons use a copy of the
-/// first bytes in which the keys differ.
+/// Sorts items by key. Comparing two items causes two cache misses, so most comparisons use a copy
+/// of the 16 bytes after the keys' common prefix.
 fn sorted_by_key(items: Vec<Item>) -> Vec<Item> {
     let first = items.first().map(Item::key).unwrap_or_default();
     let common_with = |item: &Item| {

@@ -45,13 +45,14 @@ pub const STORE_SNAPSHOT_VERSION: u8 = 2;
 /// The largest key or value in a snapshot, in bytes. It is far above the limit of a whole command.
 pub const STORE_SNAPSHOT_ITEM_BYTES_MAX: usize = 16 << 20;
 
-/// Begins the trailer that follows the store in the snapshot of a node. A reader skips it.
+/// The magic bytes that begin the trailer after the store in a node's snapshot. A reader skips the
+/// trailer.
 pub const SNAPSHOT_TRAILER_MAGIC: [u8; 8] = *b"RKV-TAIL";
 
-/// All indexes and revisions are lower than this, because a log ends before.
+/// The exclusive upper bound on indexes and revisions. No log gets that long.
 pub(super) const NUMBERS_END: u64 = i64::MAX as u64;
 
-/// Whether a snapshot contains its items.
+/// Whether a snapshot contains its items, or is a checkpoint whose items are in data files.
 #[derive(Clone, Copy)]
 enum Form {
     Whole,
@@ -71,20 +72,20 @@ impl Store {
         self.write_parts(Form::Whole, out, &mut |_, _| {})
     }
 
-    /// The items that a checkpoint lists: those of the keys, and those that only the replicated
-    /// history has.
+    /// The items that a checkpoint lists: the current items, and the old items that only the
+    /// replicated history has.
     pub fn checkpoint_items(&self) -> impl Iterator<Item = &Item> {
         self.keys.iter().chain(self.past_items())
     }
 
-    /// The items that only the replicated history has.
+    /// The overwritten and deleted items that only the replicated history has.
     pub(crate) fn past_items(&self) -> impl Iterator<Item = &Item> {
         history::past_items(&self.history)
     }
 
-    /// Writes the whole state, or a checkpoint that leaves out the
-    /// [items](Self::checkpoint_items). Before each key, `on_key` gets its offset, and the number
-    /// of keys from it on.
+    /// Writes the whole state, or a checkpoint that leaves out the [items](Self::checkpoint_items).
+    /// Before each key, calls `on_key` with the key's offset and the number of keys that remain,
+    /// including that key.
     ///
     /// # Errors
     /// See [`write_to`](Self::write_to).
@@ -112,7 +113,7 @@ impl Store {
         out.u8(STORE_SNAPSHOT_VERSION)?;
         // The name of a release has at most 64 bytes, so its length fits.
         out.u8(u8::try_from(self.raised_by.len()).unwrap_or(0))?;
-        // Reserved.
+        // The third byte is reserved.
         out.u8(0)?;
         out.u8(u8::from(self.full.is_some()))?;
         self.write_head(&mut out)?;
@@ -171,7 +172,7 @@ impl Store {
             history_bytes_max,
         } = self.settings;
 
-        // First the fields that all versions have, see `read_front`.
+        // Write the fields that all format versions have first; see `read_common_header`.
         out.u16(self.cluster_version)?;
         out.u16(cluster_version)?;
         out.bytes(self.raised_by.as_bytes())?;
@@ -199,17 +200,18 @@ impl Store {
     /// compared.
     ///
     /// # Errors
-    /// What is wrong and where, or that a newer release has written the snapshot, or the
-    /// error of the reader.
+    /// If the snapshot is corrupt, a newer release has written it, or the reader fails. The error
+    /// has the position of any corruption.
     pub fn read_from(from: &mut dyn io::Read) -> Result<Self, StoreSnapshotError> {
         Self::read_supporting(from, CLUSTER_VERSION_MAX, KeySource::default())
     }
 
-    /// Checks only the versions of a snapshot after the entry `at`. `from` begins with its sessions.
+    /// Checks that this release supports the versions of a snapshot whose last entry is `at`.
+    /// `from` begins with the snapshot's sessions.
     ///
     /// # Errors
-    /// [`io::ErrorKind::Unsupported`] if a newer release has written it. Any other kind if its start
-    /// cannot be read.
+    /// [`io::ErrorKind::Unsupported`] if a newer release has written the snapshot. Any other kind
+    /// if its start cannot be read.
     pub fn check_versions(&self, at: Index, from: &mut dyn io::Read) -> io::Result<()> {
         SessionTable::read_before_state(at, StateKind::Store, TOOLKIT_VERSION_MAX, from)?;
         read_front(&mut FieldReader::new(from), self.version_max)?;
@@ -232,7 +234,7 @@ impl Store {
 
         from.at("end", 0);
         let written = from.u64()?;
-        // Finds all damage that the checks of the single items cannot find.
+        // The state hash detects the corruption that the checks of single items miss.
         let read = store.state_hash();
         if written != read {
             return Err(StoreSnapshotError::HashDiffers { written, read });
@@ -242,8 +244,8 @@ impl Store {
     }
 }
 
-/// Reads everything before the keys. Returns a store without keys and history, and the numbers of
-/// its keys.
+/// Reads the part of a snapshot before the keys. Returns a store without keys and history, and the
+/// key counts that the snapshot declares.
 fn read_before_keys(from: &mut FieldReader<'_>) -> Result<(Store, KeyCounts), StoreSnapshotError> {
     let front = read_front(from, CLUSTER_VERSION_MAX)?;
     read_after_front(from, front, CLUSTER_VERSION_MAX)
@@ -271,20 +273,20 @@ fn read_after_front(
     Ok((store, keys))
 }
 
-/// How many keys a snapshot announces.
+/// The numbers of keys that a snapshot declares, in total and for each lease.
 struct KeyCounts {
     all: u64,
-    /// With these, a recovery knows which leases have lost keys.
+    /// The number of keys of each lease. It tells a recovery which leases have lost keys.
     of_leases: Vec<(LeaseId, u64)>,
 }
 
-/// The numbers of items after the header.
+/// The numbers of leases and keys that follow the header.
 struct Counts {
     leases: u64,
     keys: u64,
 }
 
-/// The first fields, which are the same in all versions.
+/// The first fields of a snapshot's header, which are the same in all format versions.
 struct Front {
     is_full: bool,
     cluster_version: u16,
@@ -292,7 +294,8 @@ struct Front {
     raised_by: String,
 }
 
-/// Reads the fields that all versions have. Nothing else of a newer version can be read.
+/// Reads the header fields that all format versions have. Nothing else of a newer version can be
+/// read.
 fn read_front(from: &mut FieldReader<'_>, version_max: u16) -> Result<Front, StoreSnapshotError> {
     let version = from.u8()?;
     from.check(
@@ -319,7 +322,8 @@ fn read_front(from: &mut FieldReader<'_>, version_max: u16) -> Result<Front, Sto
         });
     }
 
-    // Checked only for known versions, because a newer one may use these bytes.
+    // Check the flag bytes only for known versions, because a newer version may use them
+    // differently.
     from.check(reserved == 0, "a reserved byte is not 0")?;
     from.check(is_full <= 1, "a flag is neither 0 nor 1")?;
     if cluster_version > version_max {
@@ -383,7 +387,7 @@ fn read_head(
     // `history::read` adds the changes.
     store.history = History::empty(compacted, oldest);
 
-    // The number of keys has no limit. If it is wrong, the bytes end too early.
+    // The number of keys has no limit to check. If it is wrong, the snapshot ends too early.
     let fits = |count, max: usize| usize::try_from(count).is_ok_and(|count| count <= max);
     let leases_fit = fits(counts.leases, settings.leases_max);
     from.check(leases_fit, "more leases than the settings allow")?;
@@ -414,12 +418,14 @@ fn read_access(from: &mut FieldReader<'_>, store: &mut Store) -> Result<(), Stor
     from.check(version < NUMBERS_END, "no log leads to such a version")?;
     let encoded = from.counted()?;
 
-    let access = Access::decode(&encoded).ok();
-    let access = access.filter(|access| access.validate().is_ok());
-    let rules = access.map(|access| Rules::new(version, access, 0));
-    // Equal states have equal snapshots, so only one encoding is valid.
-    let rules = rules.filter(|rules| *rules.encoded() == encoded);
-    store.rules = Arc::new(rules.ok_or_else(|| from.malformed("it is no access document"))?);
+    let rules = Access::decode(&encoded)
+        .ok()
+        .filter(|access| access.validate().is_ok())
+        .map(|access| Rules::new(version, access, 0))
+        // Equal states have equal snapshots, so only the canonical encoding is valid.
+        .filter(|rules| *rules.encoded() == encoded)
+        .ok_or_else(|| from.malformed("it is no access document"))?;
+    store.rules = Arc::new(rules);
     Ok(())
 }
 
@@ -445,7 +451,7 @@ fn read_alarms(from: &mut FieldReader<'_>, store: &mut Store) -> Result<(), Stor
     Ok(())
 }
 
-/// Returns the number of keys of each lease.
+/// Reads the leases into the store, and returns the declared number of keys of each lease.
 fn read_leases(
     from: &mut FieldReader<'_>,
     store: &mut Store,
@@ -461,7 +467,7 @@ fn read_leases(
         let remaining_ms = from.u64()?;
         key_counts.push((id, from.u64()?));
 
-        // Ascending, because equal states must have equal snapshots.
+        // The ids must ascend, because equal states must have equal snapshots.
         from.check(id > last, "the leases do not ascend")?;
         last = id;
         from.check(remaining_ms <= ttl_ms, "more time is left than it had")?;
@@ -502,7 +508,7 @@ fn read_keys(
     Ok(())
 }
 
-/// Checks that the revisions of a key are possible.
+/// Checks that the revisions and the version of a key are possible in a store at revision `newest`.
 fn check_revisions(
     from: &FieldReader<'_>,
     numbers: Metadata,

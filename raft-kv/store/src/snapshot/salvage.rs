@@ -1,4 +1,5 @@
-//! Reads the intact parts of a damaged snapshot. The caller vouches for all bytes that it passes.
+//! Reads the intact parts of a corrupt snapshot. The caller guarantees that all bytes that it
+//! passes are intact.
 
 use std::collections::BTreeSet;
 
@@ -22,15 +23,16 @@ const SUBSTITUTE_TTL_MS: u64 = 60_000;
 /// Intact bytes of a snapshot that begin with a key.
 #[derive(Clone, Copy, Debug)]
 pub struct KeyRun<'a> {
-    /// The number of keys from this one to the last one of the snapshot.
+    /// The number of keys from the run's first key to the snapshot's last key, inclusive.
     pub keys_left: u64,
-    /// They may end anywhere.
+    /// The intact bytes. They may end in the middle of a key-value.
     pub bytes: &'a [u8],
 }
 
 impl Store {
-    /// Reads what is left of a snapshot after entry `at` that contains its keys. `start` are the
-    /// intact bytes from the start of the store on, and `runs` those after each hole.
+    /// Reads the intact parts of a corrupt snapshot that contains its keys, and whose last entry is
+    /// `at`. `start` has the intact bytes from the start of the store on, and `runs` those after
+    /// each corrupt region.
     ///
     /// # Errors
     /// A newer release has written the snapshot.
@@ -55,11 +57,12 @@ impl Store {
         Ok(keys.finish())
     }
 
-    /// Like [`salvage`](Self::salvage), for a checkpoint. `items` are those of its list that were
-    /// found.
+    /// Like [`salvage`](Self::salvage), but for a checkpoint. `items` are the items of its list
+    /// that could be read.
     ///
     /// # Errors
-    /// The part before its history is not intact. Only that tells current items from old ones.
+    /// The part of the checkpoint before its history is not intact. Only that part tells current
+    /// items from old items.
     pub fn salvage_checkpoint(
         at: Index,
         mut start: &[u8],
@@ -68,9 +71,9 @@ impl Store {
         let mut from = FieldReader::new(&mut start);
         let (mut store, counts) = read_before_keys(&mut from)?;
 
-        let past = ItemIds::decode(from.counted()?);
-        let past = past.map_err(|_| from.malformed("the ids do not ascend"))?;
-        let past: BTreeSet<ItemId> = past.iter().collect();
+        let past_ids = ItemIds::decode(from.counted()?)
+            .map_err(|_| from.malformed("the ids do not ascend"))?;
+        let past: BTreeSet<ItemId> = past_ids.iter().collect();
         items.retain(|item| !past.contains(&item.id()));
         for item in items {
             store.insert(item);
@@ -103,17 +106,18 @@ impl Store {
     }
 }
 
-/// Collects the keys of a snapshot in their order, and notes the ranges between the runs.
+/// Collects the intact keys of a snapshot in order, and records the lost key ranges between the
+/// runs.
 struct KeySalvage {
     store: Store,
     losses: Losses,
-    /// The number of all keys. None if the part before the keys is lost.
+    /// The number of keys that the snapshot declares. `None` if the part before the keys is lost.
     count: Option<u64>,
     /// The number of keys that each lease should have.
     of_leases: Vec<(LeaseId, u64)>,
-    /// The number of keys after the last one that was read.
+    /// The number of keys in the snapshot after the last key that was read.
     keys_left: Option<u64>,
-    /// The lowest key that can follow it.
+    /// The lowest key that can follow the last key that was read.
     next_key: Bytes,
 }
 
@@ -123,7 +127,7 @@ impl KeySalvage {
             Ok((store, counts)) => (store, Some(counts.all), counts.of_leases),
             Err(StoreSnapshotError::Truncated { .. }) => {
                 let mut store = Store::new(Settings::default());
-                // The data may have been protected.
+                // Authentication may have been enabled, so allow only `admin` to access the data.
                 store.rules = Rules::only_admin().into();
                 (store, None, Vec::new())
             }
@@ -140,7 +144,7 @@ impl KeySalvage {
         })
     }
 
-    /// Reads a run, and the history if it follows.
+    /// Reads a run of intact keys, and the history if it follows.
     fn read(&mut self, from: &mut FieldReader<'_>, keys_left: u64) {
         for left in (1..=keys_left).rev() {
             let Ok(item) = from.item() else { return };

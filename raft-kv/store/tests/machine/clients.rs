@@ -19,7 +19,7 @@ pub(crate) enum Step {
         client: usize,
     },
     /// An attempt of a command: a new one, a retry, or one that overtakes others. `ahead` is
-    /// relative to the oldest unanswered command, minus two.
+    /// relative to the oldest outstanding command, minus two.
     Try {
         client: usize,
         ahead: u64,

@@ -172,7 +172,7 @@ pub(crate) fn bytes(text: &str) -> Bytes {
     Bytes::copy_from_slice(text.as_bytes())
 }
 
-/// The command with which a leader raises the cluster version.
+/// The command with which a leader upgrades the cluster version.
 pub(crate) fn raise(version: u16) -> Operation {
     Operation::SetClusterVersion(SetClusterVersion {
         version,

@@ -33,7 +33,7 @@ pub(super) enum Command {
     Pause(Which),
     Resume(Which),
     Isolate(Which),
-    /// Without a node, it applies to all.
+    /// Reconnects a node, or all nodes if none is named.
     Heal(Option<Which>),
     Add,
     Remove(Which),

@@ -41,7 +41,7 @@ pub(super) fn prepare(folder: &Path, nodes: u8, base_port: u16, fresh: bool) -> 
     Ok(false)
 }
 
-/// A directory without the marker file must be empty.
+/// Fails unless a directory without the marker file is empty.
 fn refuse_foreign(folder: &Path) -> Result<()> {
     match fs::read_dir(folder) {
         Ok(mut entries) => ensure!(

@@ -21,7 +21,7 @@ const WRITES_MAX: usize = 3;
 
 #[derive(Default)]
 pub(super) struct Entries {
-    /// By index and term, with the number that the feed has given them.
+    /// The entries by index and term, each with its sequence number in the feed.
     kept: BTreeMap<(u64, u64), (u64, Value)>,
     /// The sessions of the demo's own clients. Each of them starts by deleting [`ABSENT_KEY`].
     own_sessions: BTreeSet<u64>,
@@ -88,7 +88,7 @@ fn writes(line: &Value) -> &[Value] {
     }
 }
 
-/// What the box of an entry shows. None for an entry that no user has asked for.
+/// The label of an entry's box on the page. `None` for an entry that no user has asked for.
 fn label(line: &Value) -> Option<String> {
     match name(line) {
         _ if is_probe(line) => None,
@@ -102,7 +102,7 @@ fn label(line: &Value) -> Option<String> {
     }
 }
 
-/// Says what an entry asks for. A command may still be refused when the nodes apply it.
+/// Describes an entry in words. A command may still be rejected when the nodes apply it.
 fn text(line: &Value) -> String {
     let text = match name(line) {
         _ if is_probe(line) => "the demo checks that writes work",
@@ -232,7 +232,9 @@ mod tests {
         entries.add(&command(4, 7, "put", "demo"), 5, Some(50));
 
         let shown = entries.after(0).into_iter();
-        let shown: Value = shown.map(|it| json!([it["label"], it["at"]])).collect();
+        let shown: Value = shown
+            .map(|entry| json!([entry["label"], entry["at"]]))
+            .collect();
         let expected = json!([["old", null], [null, null], ["demo", null], ["demo", 40]]);
         assert_eq!(shown, expected);
         assert!(entries.after(4).is_empty());

@@ -1,7 +1,8 @@
-//! What the page shows: the state of each node, numbered events, and the newest log entries.
+//! The feed of the demo's web page: the state of each node, numbered events, and the newest log
+//! entries.
 //!
-//! `GET /feed?after=N` answers as soon as there is an event after number N, and after 100 ms at the
-//! latest:
+//! `GET /feed?after=N` responds as soon as there is an event after number N, and after 100 ms at
+//! the latest:
 //!
 //! ```json
 //! {
@@ -27,7 +28,7 @@
 //! or null. `at` and `status_at` are in milliseconds since 1970. An event has one of these fields:
 //!
 //! - `message`: Messages between two nodes. The number is from
-//!   `raft-kv/node/replica/src/wire_format.rs`. `granted` is for answers to a candidate.
+//!   `raft-kv/node/replica/src/wire_format.rs`. `granted` is for responses to a candidate.
 //! - `leads`: The node with this number sent its first message as the leader of `term`.
 //! - `node`: The process or the network of this node changed. `did` is `started`, `resumed`,
 //!   `paused`, `stopped`, `isolated` or `reconnected`.
@@ -63,7 +64,7 @@ const EVENT_TIMEOUT: Duration = Duration::from_millis(100);
 const ASK_EVERY: Duration = Duration::from_millis(100);
 /// How long a page counts as open after its last request.
 const OPEN_FOR: Duration = Duration::from_secs(2);
-/// How long a node may take to answer an HTTP request. For its status page it asks all others,
+/// How long a node may take to respond to an HTTP request. For its status page it asks all others,
 /// which takes up to a second.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long the client tries a write before the next attempt. If this process is killed, the client
@@ -123,8 +124,8 @@ impl Feed {
 
         state.events.push_back((number, event));
         if state.events.len() > EVENTS_MAX {
-            // When there are too many events, remove heartbeats and appends first. So the page can
-            // still show all elections and commands.
+            // When there are too many events, remove heartbeats and `AppendEntries` first. So the
+            // page can still show all elections and commands.
             let is_traffic = |event: &Value| {
                 let message = event.get("message").and_then(Value::as_u64);
                 message.is_some_and(|number| !ELECTION_MESSAGES.map(u64::from).contains(&number))
@@ -226,7 +227,7 @@ impl Feed {
             }
 
             let feed = Arc::clone(self);
-            // A paused node does not answer, so each node has its own thread.
+            // A paused node does not respond, so each node has its own thread.
             thread::spawn(move || feed.follow_status(id));
         }
     }
@@ -254,7 +255,7 @@ impl Feed {
         }
     }
 
-    /// Fetches a page from the first node that answers. Empty if no node does.
+    /// Fetches a page from the first node that responds. Empty if no node does.
     pub(super) fn fetch(&self, path: &str) -> String {
         let nodes = self.lock().nodes.clone();
         let mut running = nodes
@@ -264,7 +265,7 @@ impl Feed {
         page.unwrap_or_default()
     }
 
-    /// The answer to `GET /feed`.
+    /// The response to `GET /feed`.
     pub(super) fn after(&self, after: u64) -> Value {
         let mut state = self.lock();
         state.read_at = Some(Instant::now());
@@ -348,7 +349,7 @@ fn get(address: &str, path: &str) -> Result<String> {
     let mut stream = TcpStream::connect(address)?;
     stream.set_read_timeout(Some(RESPONSE_TIMEOUT))?;
 
-    // With HTTP/1.0, the connection ends after the answer.
+    // With HTTP/1.0, the connection ends after the response.
     let request = format!("GET {path} HTTP/1.0\r\nHost: {address}\r\n\r\n");
     stream.write_all(request.as_bytes())?;
 
@@ -365,7 +366,7 @@ mod tests {
 
     use super::*;
 
-    /// A running node that gives this answer to one request.
+    /// A running node that gives this response to one request.
     fn node_that_answers(answer: &'static str) -> Process {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let address = listener.local_addr().unwrap().to_string();

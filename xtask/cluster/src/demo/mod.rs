@@ -178,7 +178,7 @@ pub fn run(arguments: &Arguments) -> Result<()> {
     outcome
 }
 
-/// Builds the programs, and prepares the cluster.
+/// Builds the binaries, and prepares the cluster.
 fn build_cluster(
     arguments: &Arguments,
     data_dir: PathBuf,

@@ -1,10 +1,10 @@
 //! Serves the page that shows the cluster, and takes commands from it.
 //!
-//! | request | answer |
+//! | request | response |
 //! |---|---|
 //! | `GET /`, `/page.css`, `/page.js` | the files in the folder `page` |
 //! | `GET /feed?after=N` | the events after number N, see `feed.rs` |
-//! | `GET /status`, `/status.css` | the status page of the first node that answers |
+//! | `GET /status`, `/status.css` | the status page of the first node that responds |
 //! | `POST /do` | runs the command in the body, like one from standard input |
 //!
 //! Other pages in the same browser can reach 127.0.0.1 too. So a command needs the token that only
@@ -97,7 +97,7 @@ impl Page {
             "HTTP/1.1 {status}\r\nContent-Type: {kind}; charset=utf-8\r\nContent-Length: {}\r\n{HEADERS}\r\n",
             body.len()
         );
-        // This fails if the browser has closed the page.
+        // The write fails if the browser has closed the page.
         let _ = stream.write_all((head + &body).as_bytes());
     }
 
@@ -121,7 +121,7 @@ impl Page {
             _ => return false,
         };
 
-        // This fails while the cluster stops.
+        // Sending fails while the cluster stops.
         let _ = self.inputs.send(input);
         true
     }
@@ -218,7 +218,7 @@ fn read_request(stream: &TcpStream) -> Result<Request> {
             break;
         }
         let (name, value) = line.split_once(':').context("a header has no colon")?;
-        // Header names are case-insensitive, and `answer` looks them up in lowercase.
+        // Header names are case-insensitive, and `respond` looks them up in lowercase.
         headers.insert(name.to_ascii_lowercase(), value.trim().to_owned());
     }
 

@@ -66,7 +66,7 @@ impl Session {
         }
     }
 
-    /// Waits until all nodes are members and answer, and a write succeeds. Returns the leader, or
+    /// Waits until all nodes are members and respond, and a write succeeds. Returns the leader, or
     /// none if the user has stopped the cluster.
     pub(super) fn wait_ready(&mut self, within: Duration) -> Result<Option<u8>> {
         let begun = Instant::now();
@@ -84,7 +84,8 @@ impl Session {
         }
     }
 
-    /// Checks that all nodes are members and answer, and that a write succeeds. Returns the leader.
+    /// Checks that all nodes are members and respond, and that a write succeeds. Returns the
+    /// leader.
     fn ready(&mut self) -> Result<u8> {
         self.cluster.wait_ready(Duration::ZERO)?;
         let client = self.cluster.client().with_timeout(CLIENT_TIMEOUT);
@@ -315,7 +316,7 @@ impl Session {
         Ok(())
     }
 
-    /// The single node that is meant.
+    /// Resolves `which` to a single node.
     fn one(&self, which: Which) -> Result<u8> {
         match which {
             Which::Node(id) => Ok(id),
@@ -485,7 +486,7 @@ fn seek_leader(client: Client) -> Receiver<Result<u8>> {
             client.acknowledged_write()?;
             client.leader()
         });
-        // This fails if the session has ended.
+        // Sending fails if the session has ended.
         let _ = sender.send(outcome);
     });
     found

@@ -150,7 +150,7 @@ impl Client {
     /// The members in `raft-cli status`.
     ///
     /// # Errors
-    /// If no member answers.
+    /// If no member responds.
     pub fn members(&self) -> Result<Vec<Value>> {
         let status = self.json(&["status"])?;
         let members = status.get("members").and_then(Value::as_array);
@@ -159,7 +159,7 @@ impl Client {
             .clone())
     }
 
-    /// The leader. If several nodes claim to lead, that with the highest term: the others are
+    /// The leader. If several nodes claim to lead, the one with the highest term: the others are
     /// disconnected and do not know of it.
     ///
     /// # Errors
@@ -239,7 +239,7 @@ impl Shell {
     /// Runs a command. Returns its result, or `{"error": …}`.
     ///
     /// # Errors
-    /// If the shell has ended, does not answer within its time limit, or prints no JSON.
+    /// If the shell has ended, does not respond within its time limit, or prints no JSON.
     pub fn ask(&mut self, line: &str) -> Result<Value> {
         let input = self
             .process

@@ -29,9 +29,9 @@ type Customization = Box<dyn Fn(u8, &mut Command) + Send + Sync>;
 
 /// The settings of a cluster.
 pub struct Settings {
-    /// The programs to run.
+    /// The binaries to run.
     pub binaries: Binaries,
-    /// Has a directory `n1`, `n2`, … for each node. They are created if needed.
+    /// The parent of the data directories `n1`, `n2`, … of the nodes. They are created if needed.
     pub data_dir: PathBuf,
     /// The number of nodes, from 1 to 9.
     pub nodes: u8,

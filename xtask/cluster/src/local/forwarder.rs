@@ -31,8 +31,8 @@ const CONNECT_WITHIN: Duration = Duration::from_millis(if cfg!(windows) { 100 } 
 /// How long to wait for the first bytes of a connection.
 const GREETING_WITHIN: Duration = Duration::from_millis(100);
 const BUFFER_BYTES: usize = 64 * 1024;
-/// How much data a connection to a slow node may send at a time. So the others wait only for a
-/// moment.
+/// How much data a connection to a throttled node may send at a time, so that its other connections
+/// wait only briefly.
 const SLOW_BUFFER_BYTES: usize = 8 * 1024;
 
 /// The most data that fits into a packet, on a link that loses large packets.
@@ -192,11 +192,11 @@ struct Gate {
 struct GateState {
     isolated: BTreeSet<u8>,
     losing_large_packets: BTreeSet<u8>,
-    /// Limits in bytes a second, by receiver.
+    /// Rate limits in bytes a second, by receiver.
     rates: BTreeMap<u8, u32>,
     /// When a slow node can receive the next data.
     free_at: BTreeMap<u8, Instant>,
-    /// Number of bytes, by receiver.
+    /// The number of forwarded bytes, by receiver.
     passed: BTreeMap<u8, u64>,
     /// Sender, receiver and socket. Closed connections are removed when a new one is made.
     connections: Vec<(u8, u8, Weak<TcpStream>)>,

@@ -16,8 +16,7 @@ const ENVELOPE: u8 = 1;
 /// How many bytes of an envelope are needed: up to the flag that says whether a vote is granted.
 const ENVELOPE_BYTES: usize = 85;
 
-/// The messages of an election: requests for votes, their answers, and the request to start an
-/// election.
+/// The messages of an election: `PreVote`, `RequestVote`, their responses, and `TimeoutNow`.
 pub const ELECTION_MESSAGES: [u8; 5] = [1, 2, 3, 4, 10];
 
 /// A Raft message.
@@ -27,7 +26,7 @@ pub struct Message {
     pub number: u8,
     /// The sender's term.
     pub term: u64,
-    /// Whether the vote is granted. None if it is not the answer to a candidate.
+    /// Whether the vote is granted. None if it is not a response to a candidate.
     pub granted: Option<bool>,
 }
 
@@ -38,11 +37,11 @@ pub struct Passed {
     pub from: u8,
     /// The receiver.
     pub to: u8,
-    /// The last one.
+    /// The last of these messages.
     pub message: Message,
     /// The number of messages of this type since the last report.
     pub count: u32,
-    /// Whether it is stuck because one of the nodes is isolated.
+    /// Whether the messages are held back because one of the nodes is isolated.
     pub lost: bool,
 }
 
@@ -56,7 +55,7 @@ pub(super) struct Reporter {
     to: u8,
     reports: Sender<Passed>,
     reader: FrameReader,
-    /// By the type of message.
+    /// The messages since the last report, by type.
     seen: BTreeMap<u8, Seen>,
 }
 
@@ -104,7 +103,7 @@ impl Reporter {
                 continue;
             }
 
-            // This fails when the page has ended.
+            // Sending fails when the page has ended.
             let _ = self.reports.send(Passed {
                 from: self.from,
                 to: self.to,

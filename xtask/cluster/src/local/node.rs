@@ -15,7 +15,7 @@ use super::logs::send_lines;
 /// The state of a node's process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum NodeState {
-    /// It runs.
+    /// The process runs.
     Running,
     /// Stopped by SIGSTOP.
     Paused,
@@ -29,8 +29,8 @@ pub struct Node {
     pub journal: Journal,
     /// Gets the lines of standard output instead of the journal.
     pub output: Option<SyncSender<String>>,
-    /// Its standard input stays open, because a node started with `--exit-with-stdin` ends when
-    /// that closes. That also happens if this process is killed.
+    /// The running process. Its standard input stays open, because a node started with
+    /// `--exit-with-stdin` ends when that closes. So the node also ends if this process is killed.
     process: Option<Process>,
     is_paused: bool,
     /// The threads that copy the output of the process to the journal.
@@ -53,7 +53,7 @@ impl Node {
     /// Starts `binary` with these arguments.
     ///
     /// # Errors
-    /// If the node is already running, or the program cannot be started.
+    /// If the node is already running, or the binary cannot be started.
     pub fn start(&mut self, binary: &Path, arguments: &[String]) -> Result<()> {
         let mut command = hermetic_command(binary);
         command.args(arguments);

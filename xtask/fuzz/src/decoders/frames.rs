@@ -37,7 +37,7 @@ fn check(input: &[u8]) -> Option<()> {
     frames.pop().map(drop)
 }
 
-/// Stops where the stream ends.
+/// Corrects the checksums of the frames in `stream`, up to its end.
 fn repair_checksums(stream: &mut [u8]) -> Option<()> {
     let mut rest = stream.get_mut(PREAMBLE.len()..)?;
     loop {

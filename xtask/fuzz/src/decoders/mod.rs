@@ -25,10 +25,11 @@ pub(crate) const PARSERS: &[Parser] = &[
     text::CERTIFICATE,
 ];
 
-/// Enough for the buffers of a reader.
+/// The memory that any input may take: enough for the buffers of a reader.
 const FIXED_BYTES: usize = 512 << 10;
 
-/// Returns the value, if the input has one.
+/// Decodes the input, and checks that its value survives a round trip. `None` if the input is
+/// invalid.
 fn round_trip<V: PartialEq + Debug, B: AsRef<[u8]>>(
     input: &[u8],
     decode: impl Fn(bytes::Bytes) -> Option<V>,

@@ -17,7 +17,7 @@ pub(super) const COMMANDS: Parser = Parser {
     fixed_bytes: FIXED_BYTES,
 };
 
-/// Keeps its commands.
+/// A `State` that stores all of its commands.
 #[derive(Default, Serialize, Deserialize)]
 pub(crate) struct Journal(Vec<Value>);
 
@@ -35,7 +35,7 @@ pub(crate) enum Value {
     List(Vec<Value>),
     Map(BTreeMap<String, Value>),
     Set(BTreeSet<(i32, bool)>),
-    /// It accepts whatever comes.
+    /// A self-describing value, which accepts any type.
     Any(serde_json::Value),
 }
 

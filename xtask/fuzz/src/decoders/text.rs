@@ -106,7 +106,9 @@ fn check_transaction(input: &[u8]) -> Option<()> {
 
 fn check_access(input: &[u8]) -> Option<()> {
     let decode = |text: Bytes| Some(access_format::from_json(&text, &Access::default()).ok()?.0);
-    let access = round_trip(input, decode, |it| access_format::to_json(it).to_string())?;
+    let access = round_trip(input, decode, |access| {
+        access_format::to_json(access).to_string()
+    })?;
     access.validate().ok()?;
 
     assert_eq!(Access::decode(&access.encode()), Ok(access));
@@ -118,16 +120,20 @@ fn check_word(input: &[u8]) -> Option<()> {
     assert!(!escaped.contains(char::is_control), "{escaped:?}");
     assert_eq!(unescape(escaped.as_bytes()), input);
 
-    round_trip(input, |it| Some(KeyRange::parse(&it)), KeyRange::to_string);
-    let grant = round_trip(input, |it| KeyGrant::parse(&it), KeyGrant::to_string);
+    round_trip(
+        input,
+        |bytes| Some(KeyRange::parse(&bytes)),
+        KeyRange::to_string,
+    );
+    let grant = round_trip(input, |bytes| KeyGrant::parse(&bytes), KeyGrant::to_string);
     let token = round_trip(
         input,
-        |it| Token::parse(str::from_utf8(&it).ok()?),
-        |it| it.secret().to_owned(),
+        |bytes| Token::parse(str::from_utf8(&bytes).ok()?),
+        |token| token.secret().to_owned(),
     );
     let hash = round_trip(
         input,
-        |it| TokenHash::from_hex(str::from_utf8(&it).ok()?),
+        |bytes| TokenHash::from_hex(str::from_utf8(&bytes).ok()?),
         TokenHash::to_hex,
     );
     let ttl = values::ttl(&String::from_utf8_lossy(input)).ok();

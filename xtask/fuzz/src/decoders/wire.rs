@@ -55,8 +55,8 @@ fn decode_alike(samples: &[Sample<impl Encoding>], input: &[u8]) -> Option<()> {
     let (_, alike, _) = samples.get(number)?;
     round_trip(
         input,
-        |it| alike.decode_alike(it).ok(),
-        |it| join(&it.encode()),
+        |encoded| alike.decode_alike(encoded).ok(),
+        |value| join(&value.encode()),
     )
     .map(drop)
 }
@@ -65,39 +65,39 @@ fn encode_all(samples: &[Sample<impl Encoding>]) -> Vec<Vec<u8>> {
     let encoded = samples.iter().map(|(_, value, _)| join(&value.encode()));
     encoded
         .enumerate()
-        .map(|(number, it)| numbered(number, &it))
+        .map(|(number, encoded)| numbered(number, &encoded))
         .collect()
 }
 
 fn decode_small(input: &[u8]) -> Option<()> {
     let hello = round_trip(
         input,
-        |it| decode_hello(&it).ok(),
+        |encoded| decode_hello(&encoded).ok(),
         |(user, token)| encode_hello(user, token.as_ref()),
     );
     let info = round_trip(
         input,
-        |it| wire::decode_node_info(it).ok(),
+        |encoded| wire::decode_node_info(encoded).ok(),
         wire::encode_node_info,
     );
     let context = round_trip(
         input,
-        |it| MemberContext::decode(&it).ok(),
+        |encoded| MemberContext::decode(&encoded).ok(),
         MemberContext::encode,
     );
     let inventory = round_trip(
         input,
-        |it| wire::decode_inventory(&it).ok(),
+        |encoded| wire::decode_inventory(&encoded).ok(),
         wire::encode_inventory,
     );
     let fallback = round_trip(
         input,
-        |it| wire::decode_fallback(it).ok(),
+        |encoded| wire::decode_fallback(encoded).ok(),
         wire::encode_fallback,
     );
     let ids = round_trip(
         input,
-        |it| Some(Vec::from_iter(ItemIds::decode(it).ok()?.iter())),
+        |encoded| Some(Vec::from_iter(ItemIds::decode(encoded).ok()?.iter())),
         |ids| ItemIds::from_iter(ids.clone()).encoded().clone(),
     );
 

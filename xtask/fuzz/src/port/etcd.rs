@@ -1,4 +1,4 @@
-//! The etcd API. A complete response must be well-formed.
+//! Fuzzes the etcd API. A complete response must be well-formed.
 //!
 //! Each part of an input has a line, and then a message:
 //!
@@ -37,7 +37,8 @@ pub(super) const JSON: Parser = Parser {
 };
 
 const REPEAT: &[u8] = b"^^^";
-/// Above the sizes at which the node refuses a message of a stream, or decodes on another thread.
+/// The size of a repeated section. It is above the sizes at which the node rejects a message of a
+/// stream, or decodes on another thread.
 const REPEATED_BYTES: usize = 160 << 10;
 
 #[derive(Clone, Copy)]
@@ -46,7 +47,7 @@ pub(super) enum Format {
     Json,
 }
 
-/// Returns none unless the last request has succeeded.
+/// Sends the requests of an input. Returns `None` unless the last request has succeeded.
 fn send(format: Format, input: &[u8]) -> Option<()> {
     let (sender, input) = Sender::split(input)?;
     let requests = requests(format, input)?;
@@ -116,7 +117,7 @@ fn empty_request(format: Format, line: &[u8]) -> Option<Request<Vec<Bytes>>> {
         .ok()
 }
 
-/// None if the message has nothing to repeat.
+/// Repeats the bytes between two `^^^`. `None` if the message has nothing to repeat.
 fn expand(message: &[u8]) -> Option<Vec<u8>> {
     let (before, rest) = input::split_once(message, REPEAT)?;
     let (unit, after) = input::split_once(rest, REPEAT)?;

@@ -30,7 +30,8 @@ const RAW_JSON: &[&str] = &[
 pub(super) fn seeds(format: Format) -> Vec<Vec<u8>> {
     let descriptors = DescriptorPool::decode(DESCRIPTORS).unwrap();
     let request = |path: &str, name: &str, json: Value| {
-        let named = |service: ServiceDescriptor| service.methods().find(|it| it.name() == name);
+        let named =
+            |service: ServiceDescriptor| service.methods().find(|method| method.name() == name);
         let method = descriptors.services().find_map(named).expect(name);
         let line = match format {
             _ if path == "+" => path.to_owned(),
@@ -87,7 +88,9 @@ fn encode(message: &MessageDescriptor, json: &Value) -> Vec<u8> {
 fn encode_field(field: &FieldDescriptor, value: &Value, out: &mut Vec<u8>) {
     let tag = field.number();
     match (field.kind(), value) {
-        (_, Value::Array(list)) => list.iter().for_each(|it| encode_field(field, it, out)),
+        (_, Value::Array(list)) => list
+            .iter()
+            .for_each(|element| encode_field(field, element, out)),
         (Kind::Message(inner), _) => encoding::bytes::encode(tag, &encode(&inner, value), out),
         (Kind::Bytes, Value::String(text)) => {
             encoding::bytes::encode(tag, &BASE64_STANDARD.decode(text).unwrap(), out);

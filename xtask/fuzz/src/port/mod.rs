@@ -38,8 +38,8 @@ fn send_requests(input: &[u8]) -> Option<()> {
     let bodies = input::split(input).into_iter().map(Bytes::copy_from_slice);
     sender.with_node(async |node| {
         let client = node.connect().await?;
-        running::send::<Kv>(&client, sender.user(), bodies, |it| {
-            sender.check_may_read(it);
+        running::send::<Kv>(&client, sender.user(), bodies, |response| {
+            sender.check_may_read(response);
         })
         .await
     })

@@ -1,6 +1,6 @@
-//! Who sends an input, and what that sender must not achieve.
+//! The clients that send fuzz inputs, and what each of them must not be able to do.
 //!
-//! Each sender has its own node, so the inputs of an admin cannot give rights to the others.
+//! Each sender has its own node, so the inputs of an admin cannot give permissions to the others.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -24,11 +24,11 @@ use xtask_fixtures::certificates::Authority;
 use crate::input::split_once;
 use crate::running::{self, HANG_TIMEOUT, Node, Running};
 
-/// A token of the limited user, except on the nodes of strangers.
+/// A token of the limited user, except on the nodes of unauthenticated clients.
 pub(super) const TOKEN: &str = "rkv_limited_0123456789012345678901234567890123456789012";
 const SECRET_KEY: &str = "secret";
 
-/// The nodes of all but the first have TLS and closed access.
+/// The identity of a client. Except for `WithoutTls`, its node has TLS and authentication enabled.
 #[derive(Clone, Copy, PartialEq, Debug)]
 pub(super) enum Sender {
     WithoutTls,
@@ -71,7 +71,7 @@ impl Sender {
         Some((SENDERS[usize::from(number) % SENDERS.len()], rest))
     }
 
-    /// The user that it claims to be.
+    /// The user that the sender claims to be.
     pub(super) fn user(self) -> &'static str {
         match self {
             Self::WithoutTls => "",
@@ -123,7 +123,7 @@ pub(super) struct Store {
     /// The certificates of the sender.
     tls_dir: Option<PathBuf>,
     admin: Client,
-    /// What the sender must not change, as it was at the start.
+    /// The data that the sender must not change, as it was at the start.
     protected: Vec<String>,
 }
 
@@ -146,8 +146,9 @@ impl Store {
 
         let server = Server::start(config).await.unwrap();
         server.ready().await.unwrap();
-        let admin = Client::connect([server.local_addr().to_string()], options).unwrap();
-        let admin = admin.timeout(HANG_TIMEOUT);
+        let admin = Client::connect([server.local_addr().to_string()], options)
+            .unwrap()
+            .timeout(HANG_TIMEOUT);
         if tls_dir.is_some() {
             admin.put(SECRET_KEY, sender.secret()).await.unwrap();
             admin.set_access(0, &closed_access(sender)).await.unwrap();
@@ -185,7 +186,7 @@ impl Store {
         state
     }
 
-    /// Connects with our own protocol. None if the node refuses the sender.
+    /// Connects with our own protocol. None if the node refuses the sender's connection.
     pub(super) async fn connect(&self) -> Option<raft_net_tcp::Client> {
         let user = self.sender.user();
         let mut dial = running::dial(match self.sender {
@@ -201,7 +202,7 @@ impl Store {
         raft_net_tcp::Client::connect(&address, &dial).await.ok()
     }
 
-    /// `version` is that of HTTP, as ALPN names it.
+    /// Connects for HTTP. `version` is the HTTP version, as ALPN names it.
     pub(super) async fn connect_http(&self, version: &str) -> Box<dyn Stream> {
         let stream = TcpStream::connect(self.server.local_addr()).await.unwrap();
         stream.set_nodelay(true).unwrap();

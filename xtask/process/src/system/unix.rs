@@ -1,4 +1,4 @@
-//! What Linux and macOS do differently from Windows: signals, process groups and limits.
+//! Process control on Linux and macOS: signals, process groups and limits.
 
 use std::io;
 use std::os::unix::process::CommandExt;
@@ -37,7 +37,7 @@ impl Process {
 pub(crate) fn pause(process: &Process) -> io::Result<()> {
     process.signal(Signal::STOP)?;
 
-    // All of its threads must have stopped. Otherwise, if this program is killed now, the kernel
+    // All of its threads must have stopped. Otherwise, if this process is killed now, the kernel
     // does not wake the process, which would then stay forever.
     let change = WaitIdOptions::STOPPED | WaitIdOptions::EXITED | WaitIdOptions::NOWAIT;
     match waitid(WaitId::Pid(pid(process.id())?), change)? {
@@ -86,7 +86,7 @@ pub(crate) fn reset_signals_for_children() {
     use signal_hook::consts::{FORBIDDEN, SIGPIPE};
 
     let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
-    let field = status.lines().find_map(|it| it.strip_prefix("SigIgn:"));
+    let field = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
     let mask = field.and_then(|mask| u64::from_str_radix(mask.trim(), 16).ok());
 
     for signal in 1..32 {

@@ -1,4 +1,4 @@
-//! What Windows does differently from Linux and macOS: it has no signals.
+//! Process control on Windows, which has no signals.
 
 use std::io::{self, ErrorKind};
 use std::os::windows::process::CommandExt;

@@ -17,7 +17,7 @@ use crate::service::{Listing, Notes};
 pub(crate) trait Release: State<Output = u32> {
     fn command(writer: u32, note: String) -> Self::Command;
 
-    /// None if the writer has no notes.
+    /// The notes of a writer. `None` if it has none.
     fn listing(&self, writer: u32) -> Option<Listing>;
 }
 

@@ -49,7 +49,7 @@ impl State for Books {
 }
 
 impl Release for Books {
-    /// Half of the writers have to wait for the end of the upgrade.
+    /// Half of the writers use the new command, and so have to wait for the end of the upgrade.
     fn command(writer: u32, note: String) -> Command {
         if writer.is_multiple_of(2) {
             Command::Add(writer, note)

@@ -43,7 +43,7 @@ pub(super) const LOADS: [Load; 22] = [
     Load::new("state-read", State, Get),
 ];
 
-/// The history files in a turn of large puts. These puts also fill about one segment of the log.
+/// The history files in a sample of large puts. These puts also fill about one segment of the log.
 const HISTORY_FILES: usize = 4;
 
 /// A grown store has this many times the keys and the history.
@@ -51,7 +51,7 @@ const GROWTH: u64 = 10;
 /// The watches of other keys in a grown store.
 const IDLE_WATCHES: u64 = 1000;
 
-/// What a load costs.
+/// The measured counts of a load.
 pub(super) struct Measured {
     pub usual: Counts,
     /// The counts in a grown store. None for a `State`, and for large puts, whose history is in
@@ -129,7 +129,7 @@ impl Load {
         Ok(Measured { usual, grown })
     }
 
-    /// Where the client connects.
+    /// The address to which the client connects.
     fn address<'a>(&self, nodes: &'a Nodes) -> &'a str {
         let [leader, follower, _] = &nodes.all;
         if self.is_at_follower {
@@ -195,7 +195,7 @@ struct Run<'a> {
 }
 
 impl Run<'_> {
-    /// Returns the medians of three turns, after one that warms up.
+    /// Returns the medians of three samples, after one that warms up.
     fn medians(&mut self) -> Result<Counts> {
         self.turn()?;
         Ok(medians([self.turn()?, self.turn()?, self.turn()?]))
@@ -222,7 +222,7 @@ impl Run<'_> {
         Ok(totals.map(|total| total as f64 / operations))
     }
 
-    /// One put in about 60 pays for a history file. So a turn covers whole files.
+    /// One put in about 60 pays for a history file. So a sample covers whole files.
     fn fill_history_files(&mut self) -> Result<()> {
         let files_before = self.nodes.history_files()?;
         for _ in 0..2000 {

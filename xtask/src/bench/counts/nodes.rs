@@ -36,7 +36,7 @@ const CALLGRIND: [&str; 5] = [
     "--separate-recs=1",
 ];
 
-/// What the nodes run.
+/// The binary that the nodes run, and the library that controls them.
 pub(super) struct Setup<'a> {
     pub program: Program,
     pub executable: &'a Path,
@@ -45,7 +45,7 @@ pub(super) struct Setup<'a> {
 
 /// A cluster. Dropping it kills the processes.
 pub(crate) struct Nodes {
-    /// In the order in which they work.
+    /// The nodes, in the order in which they work.
     pub all: [Node; 3],
     program: Program,
     dumps: u32,
@@ -55,7 +55,7 @@ pub(crate) struct Node {
     pub address: String,
     /// Where the client of a load connects.
     pub client_address: String,
-    /// Has its data, its log and its profiles.
+    /// The directory with the node's data, log and profiles.
     dir: PathBuf,
     control: UnixStream,
     _process: Process,
@@ -96,7 +96,7 @@ impl Nodes {
         Ok(())
     }
 
-    /// What each node has done since the last call.
+    /// The counts of each node since the last call.
     pub(super) fn profiles(&mut self) -> Result<Vec<Profile>> {
         self.tell(DUMP)?;
         self.dumps += 1;

@@ -4,7 +4,7 @@ use std::collections::HashMap;
 
 use anyhow::{Context, Result, ensure};
 
-/// What a node has done since its last profile.
+/// The counts of a node since its last profile.
 #[derive(Debug, PartialEq)]
 pub(super) struct Profile {
     pub instructions: u64,
@@ -14,7 +14,8 @@ pub(super) struct Profile {
 
 /// The functions whose calls are allocations.
 pub(super) struct Allocator {
-    /// A node that works calls this one. If it does not, the function has another name by now.
+    /// The function that every working node calls. If there is no call, the function has been
+    /// renamed.
     pub usual: &'static str,
     pub others: &'static [&'static str],
 }
@@ -25,8 +26,9 @@ impl Profile {
 
         // Callgrind can leave out the instructions of lockstep.c, but not its system calls.
         let own_calls = field(text, "desc: Trigger: Client Request: own calls ")?.parse()?;
-        let system_calls = total(text, "sysCount")?.checked_sub(own_calls);
-        let system_calls = system_calls.context("callgrind has missed system calls")?;
+        let system_calls = total(text, "sysCount")?
+            .checked_sub(own_calls)
+            .context("callgrind has missed system calls")?;
 
         let calls = calls(text)?;
         let calls_of = |name: &&str| calls.get(name).copied().unwrap_or(0);

@@ -1,4 +1,4 @@
-//! Finds the tools, and builds the programs that are counted.
+//! Finds the tools, and builds the binaries that are counted.
 
 use std::env;
 use std::path::{Path, PathBuf};
@@ -9,7 +9,7 @@ use anyhow::{Context, Result, ensure};
 use super::profile::Allocator;
 use crate::cargo::{self, Binaries};
 
-/// The program of a node.
+/// The binary of a node.
 #[derive(Clone, Copy, PartialEq)]
 pub(super) enum Program {
     /// `raft-kv`, as it is shipped.
@@ -32,7 +32,7 @@ impl Program {
         }
     }
 
-    /// Builds the program, and returns its path in `dir`.
+    /// Builds the binary, and returns its path in `dir`.
     pub(super) fn build(self, dir: &Path) -> Result<PathBuf> {
         let (built, name) = match self {
             Program::Store => (Binaries::build_shipped(true)?.server, "raft-kv"),
@@ -78,10 +78,10 @@ pub(super) fn tools() -> Result<Vec<String>> {
     let mut tools = vec![format!("architecture: {}", env::consts::ARCH)];
     for (name, program, option) in [
         ("compiler", "rustc", "--version"),
-        // It compiles the allocator.
+        // The C compiler compiles the allocator.
         ("C compiler", "cc", "-dumpversion"),
         ("C library", "getconf", "GNU_LIBC_VERSION"),
-        // It decides which instructions the processor seems to have.
+        // Valgrind decides which instructions the CPU seems to have.
         ("valgrind", "valgrind", "--version"),
     ] {
         let version = output(Command::new(program).arg(option))?;
@@ -93,10 +93,12 @@ pub(super) fn tools() -> Result<Vec<String>> {
 /// Runs a tool in the repository, and returns its standard output.
 fn output(command: &mut Command) -> Result<String> {
     let name = command.get_program().display().to_string();
-    let output = command.current_dir(cargo::workspace_root()).output();
-    let output = output.with_context(|| {
-        format!("cannot run `{name}`; install it (on Debian: `apt install gcc valgrind`)")
-    })?;
+    let output = command
+        .current_dir(cargo::workspace_root())
+        .output()
+        .with_context(|| {
+            format!("cannot run `{name}`; install it (on Debian: `apt install gcc valgrind`)")
+        })?;
 
     let errors = String::from_utf8_lossy(&output.stderr);
     ensure!(output.status.success(), "`{name}` failed:\n{errors}");

@@ -24,7 +24,7 @@ const PUBLIC: [&str; 7] = [
     "raft_sqlite",
 ];
 
-/// Documents those and all libraries below them.
+/// The arguments of cargo that document the public libraries and all libraries below them.
 const DOC: [&str; 9] = [
     "doc",
     "--locked",
@@ -68,7 +68,7 @@ fn compare() -> Result<()> {
 
 /// Runs `cargo doc`, and writes the interface of all libraries to one file.
 fn describe(doc: &mut Command, target: &Path, file: &Path) -> Result<()> {
-    // It has the files of the other source.
+    // The output folder may still have the files of the other commit.
     let output = target.join("doc");
     if output.exists() {
         fs::remove_dir_all(&output)?;
@@ -81,7 +81,10 @@ fn describe(doc: &mut Command, target: &Path, file: &Path) -> Result<()> {
     let mut crates = Crates::default();
     for entry in fs::read_dir(&output)? {
         let path = entry?.path();
-        if path.extension().is_some_and(|it| it == "json") {
+        if path
+            .extension()
+            .is_some_and(|extension| extension == "json")
+        {
             let description = serde_json::from_slice(&fs::read(&path)?);
             crates.add(description.with_context(|| format!("cannot parse {}", path.display()))?)?;
         }

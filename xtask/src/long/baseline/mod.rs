@@ -80,7 +80,7 @@ pub(crate) fn source() -> PathBuf {
     super::folder().join("baseline")
 }
 
-/// Exists when the export is complete.
+/// The file with the commit of the baseline. It exists once the export is complete.
 fn commit_file() -> PathBuf {
     source().join(".commit")
 }

@@ -1,8 +1,8 @@
 //! Merges rustdoc's JSON for several crates into that of one crate.
 //!
 //! cargo-semver-checks does not see what a crate exports from another one, which is most of
-//! raft-node. In the merged crate, each public crate is a module, and all our items are local. So an
-//! internal item counts under the names that users have for it, and may move to another crate.
+//! raft-node. In the merged crate, each public crate is a module, and all our items are local. So
+//! an internal item counts under the names that users have for it, and may move to another crate.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -28,7 +28,7 @@ const IDS_PER_CRATE: u64 = 1 << 24;
 /// The `crate_id` of a crate's own items.
 const LOCAL: u64 = 0;
 
-/// What rustdoc writes about a crate.
+/// Rustdoc's JSON for a crate.
 #[derive(Default, Deserialize, Serialize)]
 pub(super) struct Description {
     root: u64,
@@ -74,9 +74,11 @@ impl Crates {
             change_ids(&mut item, false, &|id| id + offset);
             self.all.index.insert(id + offset, item);
         }
-        self.all
-            .paths
-            .extend(paths.into_iter().map(|(id, it)| (id + offset, it)));
+        self.all.paths.extend(
+            paths
+                .into_iter()
+                .map(|(id, definition)| (id + offset, definition)),
+        );
         self.all.rest = rest;
         Ok(())
     }
@@ -91,7 +93,10 @@ impl Crates {
         self.export_aliased_types();
         self.check_exports()?;
 
-        let modules: Vec<_> = public.iter().filter_map(|it| self.roots.get(*it)).collect();
+        let modules: Vec<_> = public
+            .iter()
+            .filter_map(|name| self.roots.get(*name))
+            .collect();
         let first = modules.first().and_then(|id| self.all.index.get(id));
         let mut root = first
             .and_then(Value::as_object)
@@ -112,19 +117,20 @@ impl Crates {
             .all
             .paths
             .iter()
-            .partition(|(_, it)| it.crate_id == LOCAL);
+            .partition(|(_, definition)| definition.crate_id == LOCAL);
         let local = local
             .into_iter()
-            .map(|(id, it)| ((&it.path, &it.kind), *id));
+            .map(|(id, definition)| ((&definition.path, &definition.kind), *id));
         let local: HashMap<_, _> = local.collect();
 
-        let original =
-            |(id, it): (&u64, &Definition)| Some((*id, *local.get(&(&it.path, &it.kind))?));
+        let original = |(id, definition): (&u64, &Definition)| {
+            Some((*id, *local.get(&(&definition.path, &definition.kind))?))
+        };
         foreign.into_iter().filter_map(original).collect()
     }
 
-    /// Turns `type A = B<C>` into `use B as A` if `B` is ours. Otherwise, the tool would not see the
-    /// fields and methods of `A`.
+    /// Turns `type A = B<C>` into `use B as A` if `B` is ours. Otherwise, the tool would not see
+    /// the fields and methods of `A`.
     fn export_aliased_types(&mut self) {
         for item in self.all.index.values_mut() {
             let aliased = item.pointer("/inner/type_alias/type/resolved_path/id");
@@ -133,7 +139,7 @@ impl Crates {
                     .all
                     .paths
                     .get(&id)
-                    .is_some_and(|it| it.crate_id == LOCAL)
+                    .is_some_and(|definition| definition.crate_id == LOCAL)
                 && let Some(item) = item.as_object_mut()
             {
                 let name = item.insert("name".into(), Value::Null);
@@ -143,7 +149,7 @@ impl Crates {
         }
     }
 
-    /// The tool would silently pass over an export that leads nowhere.
+    /// Fails if an export leads nowhere, because cargo-semver-checks would silently skip it.
     fn check_exports(&self) -> Result<()> {
         let items = self.all.index.values();
         for id in items.filter_map(|item| item.pointer("/inner/use/id")?.as_u64()) {

@@ -23,7 +23,7 @@ use clap::ValueEnum;
 use self::machine::Machine;
 use super::{Release, debian, image};
 
-/// How long something may take that must happen, on a busy machine.
+/// How long to wait for something that must happen, on a busy machine.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Set in the process that has its own mounts.
@@ -53,7 +53,7 @@ pub(super) fn is_separate() -> bool {
     std::env::var_os(SEPARATE).is_some()
 }
 
-/// Starts this program again with its own mounts and processes. All of them disappear with it, even
+/// Starts this binary again with its own mounts and processes. All of them disappear with it, even
 /// if it is killed. Returns only if that is impossible.
 pub(super) fn run_separately() -> Result<()> {
     ensure!(
@@ -170,7 +170,7 @@ fn test_debian(release: &Release, package: &Path, full: bool) -> Result<()> {
     })
 }
 
-/// Whether the package has the same bytes when it is created again from the same programs.
+/// Whether the package has the same bytes when it is created again from the same binaries.
 fn is_reproducible(package: &Path, create: impl FnOnce() -> Result<PathBuf>) -> Result<()> {
     let first = fs::read(package)?;
     ensure!(first == fs::read(create()?)?, "the second one differs");

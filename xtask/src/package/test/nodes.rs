@@ -20,7 +20,11 @@ pub(super) fn by_name(addresses: &str) -> String {
 }
 
 fn client(cluster: &LocalCluster) -> Client {
-    let endpoints = cluster.endpoints().iter().map(|it| by_name(it)).collect();
+    let endpoints = cluster
+        .endpoints()
+        .iter()
+        .map(|address| by_name(address))
+        .collect();
     let client = cluster.client().with_endpoints(endpoints);
     client.with_timeout(WAIT_TIMEOUT)
 }

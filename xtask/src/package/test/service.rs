@@ -160,7 +160,7 @@ pub(super) fn survives_upgrade(machine: &Machine, next: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Checks whether the program of each process is still installed.
+/// Checks whether the binary of each process is still installed.
 fn all_run(processes: &[u32], installed: bool) -> Result<()> {
     for process in processes {
         let program = fs::read_link(format!("/proc/{process}/exe"))?;

@@ -16,7 +16,7 @@ pub(super) const RESTORED: &str = "backups restored and compared";
 
 pub(crate) struct Backup {
     file: PathBuf,
-    /// What it must contain.
+    /// The writes that the backup must contain.
     seen: Seen,
 }
 

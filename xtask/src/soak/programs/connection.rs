@@ -1,4 +1,4 @@
-//! A client of the program. `xtask/soak-app/src/service.rs` describes the requests.
+//! A client of the application. `xtask/soak-app/src/service.rs` describes the requests.
 
 use std::io::{BufRead, BufReader, ErrorKind, Write};
 use std::net::TcpStream;
@@ -6,12 +6,12 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
 
-/// The program gives up long before this.
+/// How long to wait for a response. The application's own timeout is much shorter.
 const RESPONSE_TIMEOUT: Duration = Duration::from_mins(1);
 
 pub(super) struct Connection(BufReader<TcpStream>);
 
-/// The end of a request, with the reason if it has failed.
+/// The outcome of a request, with the reason if it has failed.
 pub(super) enum Outcome<T> {
     Done(T),
     Refused(String),
@@ -22,12 +22,12 @@ pub(super) enum Outcome<T> {
 pub(super) struct Listing {
     /// The number of notes that were ever added.
     pub(super) count: usize,
-    /// Oldest first.
+    /// The notes that the application still keeps, oldest first.
     pub(super) kept: Vec<String>,
 }
 
 impl Listing {
-    /// How many notes the program keeps.
+    /// How many notes the application keeps.
     pub(super) const KEPT: usize = 64;
 
     fn parse(reply: &str) -> Result<Listing> {
@@ -49,14 +49,14 @@ impl<T> Outcome<T> {
 }
 
 impl Connection {
-    /// Connects to the program whose node has this address.
+    /// Connects to the application whose node has this address.
     pub(super) fn open(endpoint: &str) -> Result<Connection> {
         let stream = TcpStream::connect(endpoint.replace("127.0.0.1", "127.0.0.2"))?;
         stream.set_read_timeout(Some(RESPONSE_TIMEOUT))?;
         Ok(Connection(BufReader::new(stream)))
     }
 
-    /// Returns the position of the note.
+    /// Adds a note, and returns its position.
     pub(super) fn add(&mut self, writer: usize, note: &str) -> Result<Outcome<usize>> {
         self.ask(
             &format!("add {writer} {note}\n"),
@@ -68,12 +68,12 @@ impl Connection {
         self.ask(&format!("list {writer}\n"), Listing::parse)
     }
 
-    /// The bytes that the Rust code of the program has allocated and not freed.
+    /// The bytes that the Rust code of the application has allocated and not freed.
     pub(super) fn heap_bytes(&mut self) -> Result<u64> {
         self.ask("heap\n", |reply| Ok(reply.parse()?))?.done()
     }
 
-    /// Fails only if the program misbehaves.
+    /// Sends a request, and parses the response. Fails only if the application misbehaves.
     fn ask<T>(&mut self, request: &str, parse: fn(&str) -> Result<T>) -> Result<Outcome<T>> {
         let mut line = String::new();
         let sent = self.0.get_mut().write_all(request.as_bytes());

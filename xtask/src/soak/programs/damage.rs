@@ -1,5 +1,5 @@
-//! Damages the state of nodes in the ways that heal by themselves. A wrong bit in a value of a
-//! database is none of them, because SQLite has no checksums.
+//! Corrupts the state of nodes in ways that they repair by themselves. That excludes a wrong bit in
+//! a value of a database, because SQLite has no checksums.
 
 use std::fs::{self, File};
 use std::io;
@@ -18,7 +18,7 @@ const MAIN_FILE: &str = "database/data.sqlite";
 const PAGE_BYTES: usize = 4096;
 
 impl Run<'_> {
-    /// Damages the state of the leader while it runs.
+    /// Corrupts the state of the leader while it runs.
     pub(super) fn damage_leader(&mut self, id: u8) -> Result<()> {
         self.cluster.make_leader(id)?;
         self.cluster
@@ -29,7 +29,8 @@ impl Run<'_> {
         self.wait_for_state(id, repairs_before, REPAIRED_RUNNING)
     }
 
-    /// Kills all nodes. Only one returns with an intact state, and it may have been behind.
+    /// Kills all nodes, and corrupts two of them. The third has an intact state, but may have been
+    /// behind.
     pub(super) fn damage_majority(&mut self) -> Result<()> {
         let ids = self.cluster.local.ids();
         let damaged = self.cluster.random.choose_multiple(ids.clone(), 2);
@@ -66,7 +67,8 @@ impl Run<'_> {
         }
     }
 
-    /// A new snapshot or the WAL may cover the damage, so there may be nothing to repair.
+    /// Waits until a node has an intact state again. A new snapshot or the WAL may cover the
+    /// corruption, so there may be nothing to repair.
     fn wait_for_state(&self, id: u8, repairs_before: u64, case: &str) -> Result<()> {
         self.cluster.wait_repaired(id)?;
         self.cluster

@@ -1,5 +1,5 @@
-//! What one writer knows about its notes. Each position must have one note, and each note at most
-//! one position, in everything that any node ever says.
+//! Checks the history of one writer's notes. In all responses of all nodes, each position must have
+//! one note, and each note at most one position.
 //!
 //! The writer waits for each response. But a note of unknown outcome may arrive after later ones.
 
@@ -57,7 +57,7 @@ impl History {
         Ok(())
     }
 
-    /// Checks a read, or a backup. `seen` was the count when that began.
+    /// Checks a read, or a backup. `seen` was the count when the read or backup began.
     pub(super) fn listed(&mut self, listing: &Listing, seen: usize) -> Result<()> {
         let Listing { count, kept } = listing;
         ensure!(

@@ -1,7 +1,9 @@
-//! `cargo xtask soak-app`: the program `xtask/soak-app` grows old, with a `State` or with SQLite.
+//! `cargo xtask soak-app`: the soak test of the application `xtask/soak-app`, with a `State` or
+//! with SQLite.
 //!
-//! First the cluster goes through all releases of the program, and loses each disk once. Then it
-//! has equal rounds of faults, in which its resources must stop growing. Writers run all the time.
+//! First the cluster goes through all releases of the application, and loses each disk once. Then
+//! it goes through identical rounds of faults, in which its resources must stop growing. Writers
+//! run all the time.
 
 pub(crate) mod backups;
 mod connection;
@@ -24,7 +26,8 @@ use super::{faults, in_folder};
 use crate::cargo::{self, Binaries};
 
 const LAST_RELEASE: u8 = 4;
-/// Growth is judged by thirds, and each needs enough samples of the heap.
+/// The minimum number of rounds. Growth is judged by thirds of a run, and each third needs enough
+/// samples of the heap.
 const ROUNDS_MIN: u64 = 6;
 /// With four rounds in a third, a leak of one descriptor or thread in each round is found.
 const DEFAULT_ROUNDS: u64 = 12;
@@ -74,7 +77,7 @@ struct Run<'a> {
     heap_bytes: Vec<u64>,
 }
 
-/// Makes a run of the long checks.
+/// Runs a soak test of the application for `cargo xtask long`.
 pub(crate) fn long(kind: Kind, seed: u64) -> Result<()> {
     run(&Arguments {
         kind,
@@ -83,7 +86,7 @@ pub(crate) fn long(kind: Kind, seed: u64) -> Result<()> {
     })
 }
 
-/// Makes a run, and prints its events and results.
+/// Runs the soak test of the application, and prints its events and results.
 ///
 /// # Errors
 /// If a guarantee is broken, or the run proves too little.
@@ -109,7 +112,8 @@ pub fn run(arguments: &Arguments) -> Result<()> {
     })
 }
 
-/// Builds the program and `raft-cli` from the same libraries as `cargo test`, with all assertions.
+/// Builds the application and `raft-cli` from the same libraries as `cargo test`, with all
+/// assertions.
 fn build() -> Result<Binaries> {
     let mut build = cargo::command(&[
         "build",
@@ -119,7 +123,7 @@ fn build() -> Result<Binaries> {
     ]);
     let [server, built] = cargo::executables(&mut build, ["xtask-soak-app", "raft-cli"])?;
 
-    // During the run, another build may replace it by one without TLS.
+    // During the run, another build may replace `raft-cli` by one without TLS.
     let client = built.with_file_name("raft-cli-for-notes");
     cargo::keep(&built, &client)?;
     Ok(Binaries { server, client })
@@ -151,7 +155,7 @@ impl Run<'_> {
         Ok(())
     }
 
-    /// Returns the samples of that time.
+    /// Runs `count` rounds of faults, and returns the resource samples taken meanwhile.
     fn rounds(&mut self, count: u64) -> Result<Vec<Sample>> {
         let earlier_samples = self.cluster.monitor.samples().len();
         for _ in 0..count {
@@ -212,7 +216,7 @@ impl Run<'_> {
         self.check_node(new)
     }
 
-    /// Waits until the program on a node serves, and checks the notes of all writers there.
+    /// Waits until the application on a node serves, and checks the notes of all writers there.
     fn check_node(&self, id: u8) -> Result<()> {
         self.writers
             .check(&self.cluster.local.endpoint(id), &self.writers.seen())
@@ -232,7 +236,7 @@ impl Run<'_> {
         cases.require(damage::REPAIRED_AT_START, 3)?;
         cases.require(damage::REPAIRED_RUNNING, rounds / 3)?;
 
-        // New commands are refused while the releases are mixed.
+        // New commands are rejected while the releases are mixed.
         if self.kind == Kind::State {
             cases.require(writers::REFUSED, 1)?;
         }

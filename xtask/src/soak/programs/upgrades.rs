@@ -1,5 +1,5 @@
-//! Rolling upgrades that do not go smoothly. The first node returns to the old release once. One
-//! node stops cleanly, one is killed, and one loses its disk.
+//! Rolling upgrades with faults. The first node returns to the old release once. One node stops
+//! cleanly, one is killed, and one loses its disk.
 
 use anyhow::{Result, ensure};
 
@@ -43,7 +43,7 @@ impl Run<'_> {
             }
         }
 
-        // With SQLite, a program serves only after its migrations.
+        // With SQLite, the application serves only after its migrations.
         if self.kind == Kind::State {
             self.wait_for_version(release)?;
         }

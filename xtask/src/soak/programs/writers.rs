@@ -21,7 +21,7 @@ pub(super) const UNKNOWN: &str = "writes of unknown outcome";
 pub(super) const READS: &str = "reads checked";
 
 const WRITERS: usize = 8;
-/// Unoptimized nodes keep up with this pace.
+/// The longest pause between two writes. Unoptimized nodes keep up with this pace.
 const PAUSE_MILLIS_MAX: u64 = 200;
 const WRITES_PER_CONNECTION: usize = 8;
 const PADDING_BYTES_MAX: usize = 400;
@@ -69,7 +69,11 @@ impl Writers {
     }
 
     pub(crate) fn seen(&self) -> Seen {
-        Seen(self.histories.each_ref().map(|it| lock(it).count()))
+        Seen(
+            self.histories
+                .each_ref()
+                .map(|history| lock(history).count()),
+        )
     }
 
     /// Waits until this number of further writes were acknowledged.
@@ -80,7 +84,7 @@ impl Writers {
         })
     }
 
-    /// Checks that a node has all that the writers had `seen`, and contradicts none of them.
+    /// Checks that a node has all notes that the writers had `seen`, and contradicts none of them.
     pub(crate) fn check(&self, endpoint: &str, seen: &Seen) -> Result<()> {
         let mut connection = abort::retry(&format!("the program at {endpoint}"), || {
             Connection::open(endpoint)
@@ -108,7 +112,8 @@ impl Writers {
         Ok(())
     }
 
-    /// Reads at once what it has just written at another node. Then writes, until a write fails.
+    /// Reads the notes that the writer has just added at another node. Then writes, until a write
+    /// fails.
     fn visit(&self, mut connection: Connection, writer: usize, random: &mut Rng) -> Result<()> {
         let history = self.history(writer);
         let seen = lock(history).count();
@@ -142,7 +147,8 @@ impl Writers {
         Ok(())
     }
 
-    /// Checks that the writers have seen the note at each position. A gap could hide a doubled one.
+    /// Checks that the writers have seen the note at each position. A gap could hide a duplicated
+    /// note.
     pub(crate) fn check_complete(&self) -> Result<()> {
         for (writer, history) in self.histories.iter().enumerate() {
             ensure!(

@@ -1,4 +1,4 @@
-//! Runs the clients, each on its own thread, and knows how far they have come.
+//! Runs the clients, each on its own thread, and tracks their progress.
 //!
 //! A client repeats a step that checks its own results. A step may fail with [`NoReply`], and any
 //! other error ends the run.
@@ -33,7 +33,7 @@ pub(super) trait Workload: Send {
     fn step(&mut self, clients: &Clients) -> Result<Duration>;
 }
 
-/// What the clients share with each other and with the schedule.
+/// The state that the clients share with each other and with the schedule.
 #[derive(Default)]
 pub(crate) struct Clients {
     pub(super) cases: Cases,
@@ -41,7 +41,7 @@ pub(crate) struct Clients {
     pub(super) written: Mutex<BTreeMap<String, u64>>,
     /// The last revision that each watcher has seen.
     pub(super) watched: Mutex<BTreeMap<&'static str, u64>>,
-    /// No compaction begins while another thread holds this.
+    /// No compaction begins while another thread holds this lock.
     pub(super) history: Mutex<()>,
     progress: Mutex<BTreeMap<String, Progress>>,
     is_stopping: AtomicBool,

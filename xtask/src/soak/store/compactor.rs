@@ -9,8 +9,8 @@ use super::native::Native;
 use crate::soak::lock;
 
 const PAUSE: Duration = Duration::from_secs(3);
-/// Enough for several history files. With a time instead, the size of the history would depend on
-/// the speed of the machine, and could look like growth.
+/// How many revisions a compaction keeps: enough for several history files. With a time instead,
+/// the size of the history would depend on the speed of the machine, and could look like growth.
 const REVISIONS_KEPT: u64 = 2000;
 
 pub(super) struct Compactor {

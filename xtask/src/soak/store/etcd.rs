@@ -1,4 +1,4 @@
-//! The etcd API: as JSON, and over gRPC with `etcdctl`.
+//! A client of the etcd API: as JSON, and over gRPC with `etcdctl`.
 
 use std::path::PathBuf;
 use std::process::Command;
@@ -18,7 +18,8 @@ const NOT_FOUND: u16 = 404;
 const TOO_MANY_REQUESTS: u16 = 429;
 const UNAVAILABLE: u16 = 503;
 
-/// Without a limit, all clients would end up at the node that never stops.
+/// A client moves to the next node after this many requests. Otherwise, all clients would end up at
+/// the node that never stops.
 const REQUESTS_PER_CONNECTION: u32 = 200;
 
 /// A client that uses one node after the other.
@@ -76,8 +77,9 @@ impl Etcd {
         };
 
         let body = request.to_string();
-        let response = connection.post(&format!("/v3/{path}"), &body);
-        let response = response.map_err(NoReply::because)?;
+        let response = connection
+            .post(&format!("/v3/{path}"), &body)
+            .map_err(NoReply::because)?;
         if is_temporary(&response) {
             return Err(NoReply::because(response.error()));
         }

@@ -10,7 +10,7 @@ use anyhow::Result;
 
 use super::protocol::{Condition, Item, NoReply, Protocol};
 
-/// Clones share their state.
+/// A store in memory whose faults a test controls. Clones share their state.
 #[derive(Clone, Default)]
 pub(super) struct Fake(Arc<Mutex<State>>);
 
@@ -30,7 +30,7 @@ impl Fake {
 }
 
 impl State {
-    /// Returns the revision.
+    /// Sets a key, and returns the new revision.
     pub(super) fn put(&mut self, key: &str, value: &str) -> u64 {
         self.revision += 1;
         let item = self.items.entry(key.to_owned()).or_insert(Item {

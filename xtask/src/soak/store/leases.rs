@@ -21,12 +21,13 @@ const PAUSE: Duration = Duration::from_millis(200);
 pub(super) struct LeaseDeadline(Instant);
 
 impl LeaseDeadline {
-    /// Call this before the request. Like our client, it leaves a margin of 2 %.
+    /// Computes the deadline. Call this before the request. Like our client, it leaves a margin of
+    /// 2 %.
     pub(super) fn new(ttl: Duration) -> LeaseDeadline {
         LeaseDeadline(Instant::now() + ttl.mul_f64(0.98))
     }
 
-    /// Call this when the lease of `key` has ended.
+    /// Fails if the deadline has not passed yet. Call this when the lease of `key` has ended.
     pub(super) fn ensure_passed(&self, key: &str) -> Result<()> {
         let left = self.0.saturating_duration_since(Instant::now());
         ensure!(

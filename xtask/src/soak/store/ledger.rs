@@ -1,8 +1,8 @@
 //! Writers that prove that nothing acknowledged is lost, with a bounded number of keys.
 //!
-//! Each writer numbers its transactions. Transaction N requires version N − 1 of the writer's *head*
-//! key, and puts the head and one *slot* key. So the next transaction notices a lost or repeated
-//! one, and the version of the head determines the values and versions of all slots.
+//! Each writer numbers its transactions. Transaction N requires version N − 1 of the writer's
+//! *head* key, and puts the head and one *slot* key. So the next transaction notices a lost or
+//! repeated one, and the version of the head determines the values and versions of all slots.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -206,12 +206,15 @@ mod tests {
 
         audit_of(400, |_| {}).unwrap();
         assert_violation(audit_of(401, |_| {}), "400 are there");
-        assert_violation(audit_of(400, |it| drop(it.remove(0))), "is lost");
-        assert_violation(audit_of(400, |it| it[99].version += 1), "has version");
+        assert_violation(audit_of(400, |items| drop(items.remove(0))), "is lost");
+        assert_violation(audit_of(400, |items| items[99].version += 1), "has version");
         assert_violation(
-            audit_of(400, |it| it[99].value.push('x')),
+            audit_of(400, |items| items[99].value.push('x')),
             "lacks the value",
         );
-        assert_violation(audit_of(400, |it| it.push(Item::default())), "no client");
+        assert_violation(
+            audit_of(400, |items| items.push(Item::default())),
+            "no client",
+        );
     }
 }

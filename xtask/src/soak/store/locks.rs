@@ -27,7 +27,7 @@ const WAIT_MAX: Duration = Duration::from_secs(20);
 /// Long enough for the other client to enter the queue.
 const WORK: Duration = Duration::from_millis(600);
 
-/// The program that acquires the lock, and holds it until a signal.
+/// The command that acquires the lock, and holds it until a signal.
 pub(super) enum Locker {
     RaftCli(Client),
     Etcdctl(Etcd),
@@ -129,7 +129,7 @@ impl Contender {
 
 impl Workload for Contender {
     fn step(&mut self, clients: &Clients) -> Result<Duration> {
-        // A program that cannot renew its lease gives the lock up before the lease ends.
+        // A holder that cannot renew its lease gives the lock up before the lease ends.
         let deadline = LeaseDeadline::new(TTL / 2);
         let mut program = self.locker.start()?;
         let holder = self.locker.wait(&mut program).map_err(NoReply::because)?;

@@ -1,4 +1,5 @@
-//! The year of the key-value store: its settings, its events, and what it must have reached.
+//! The soak test of the key-value store: its settings, its events, and the cases that it must
+//! reach.
 
 pub(crate) mod backup;
 pub(crate) mod clients;
@@ -67,7 +68,8 @@ const REPLACEMENTS: [Replacement; 3] = [
     Replacement::Standby,
 ];
 
-/// In a shorter run, caches still fill after the first third, and rare cases may be missing.
+/// The minimum duration of a full run. In a shorter run, caches still fill after the first third,
+/// and rare cases may be missing.
 const FULL_RUN_MIN: Duration = Duration::from_secs(20 * 60);
 
 #[derive(Clone, Copy)]
@@ -109,7 +111,8 @@ pub(super) fn run(
     Ok(())
 }
 
-/// Draws and prints each result as soon as it is known, so that a later failure cannot discard it.
+/// Runs the rounds of events. Draws and prints each result as soon as it is known, so that a later
+/// failure cannot discard it.
 fn grow_old(cluster: &mut Cluster, duration: Duration, chart: Option<&Path>) -> Result<()> {
     let growth_verdict = clients::run_beside(cluster, |cluster, clients| {
         for replacement in REPLACEMENTS.into_iter().cycle() {
@@ -141,7 +144,7 @@ fn judge_growth(cluster: &Cluster, duration: Duration) -> Result<()> {
     growth::judge(&cluster.monitor.samples())
 }
 
-/// Has each kind of event, in a random order. After each one, every client must make progress.
+/// Causes each kind of event, in a random order. After each event, every client must make progress.
 fn round(cluster: &mut Cluster, clients: &Clients, replacement: Replacement) -> Result<()> {
     let mut events = vec![
         Event::KillOne,
@@ -216,7 +219,8 @@ pub(crate) fn inspect(cluster: &Cluster, clients: &Clients) -> Result<()> {
     })
 }
 
-/// The events that would have hidden leaks. Growth no longer counts, so writers may add keys.
+/// Kills all nodes, and replaces the oldest members. Earlier, that would have hidden leaks. Growth
+/// no longer counts, so writers may add keys.
 fn retire_oldest(cluster: &mut Cluster, clients: &Clients) -> Result<()> {
     let admin = cluster.client("admin");
     let writers = Writers::start(&admin, "new/", 2)?;
@@ -235,7 +239,7 @@ fn retire_oldest(cluster: &mut Cluster, clients: &Clients) -> Result<()> {
     inspect(cluster, clients)
 }
 
-/// The clients have abandoned many leases during faults. None of them may be left.
+/// Waits until no lease is left, although the clients have abandoned many during faults.
 fn wait_for_end_of_leases(cluster: &Cluster) -> Result<()> {
     wait_until("all leases to end", || {
         let leases = cluster.admin("lease list")?;

@@ -1,4 +1,4 @@
-//! Our own protocol, through a `raft-cli shell` that must last for the whole run.
+//! A client of our own protocol, through a `raft-cli shell` that must last for the whole run.
 
 use std::fs;
 use std::time::Duration;
@@ -11,7 +11,7 @@ use super::protocol::{Condition, Item, NoReply, Protocol, list, text};
 use crate::local::Shell;
 use crate::soak::cluster::Cluster;
 
-/// Most requests survive an election, and the client sends them again then.
+/// The timeout of a request. Most requests outlast an election, and the client retries them then.
 const TIMEOUT: Duration = Duration::from_secs(10);
 
 pub(super) struct Native {
@@ -28,7 +28,8 @@ impl Native {
         })
     }
 
-    /// The only error that stays in the reply is that a lease was not found.
+    /// Runs a command in the shell. Each error in the reply becomes an `Err`, except a missing
+    /// lease.
     pub(super) fn ask(&mut self, line: &str) -> Result<Value> {
         let reply = self.shell.ask(line)?;
         match reply.pointer("/error/code").and_then(Value::as_str) {

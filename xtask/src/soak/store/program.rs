@@ -1,4 +1,4 @@
-//! A client program that prints lines of JSON until it is stopped, such as `raft-cli watch`.
+//! A client process that prints lines of JSON until it is stopped, such as `raft-cli watch`.
 
 use std::process::Command;
 use std::sync::mpsc::{self, Receiver, RecvTimeoutError};
@@ -9,12 +9,13 @@ use serde_json::Value;
 
 use crate::local::{Echo, Journal, Node};
 
-/// How long a program may take to clean up.
+/// How long the process may take to clean up.
 const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Dropping it kills the process.
+/// A running client process. Dropping it kills the process.
 pub(super) struct Program {
-    /// Comes first, because the process waits for the thread that sends these.
+    /// The lines of its output. This field is dropped first, because the process waits for the
+    /// thread that sends them.
     lines: Receiver<String>,
     process: Node,
 }
@@ -28,7 +29,7 @@ impl Program {
         Ok(Program { lines, process })
     }
 
-    /// The next line, or none after `timeout`. Fails if the program has ended.
+    /// The next line, or none after `timeout`. Fails if the process has ended.
     pub(super) fn read(&mut self, timeout: Duration) -> Result<Option<Value>> {
         match self.lines.recv_timeout(timeout) {
             Ok(line) => serde_json::from_str(&line).context(line),

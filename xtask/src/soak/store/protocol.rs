@@ -1,4 +1,4 @@
-//! What the clients ask of the store, through either protocol.
+//! The requests that the clients send to the store, through either protocol.
 
 use std::error::Error;
 use std::fmt;
@@ -7,7 +7,7 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 use serde_json::Value;
 
-/// Each request fails with [`NoReply`] if a fault can explain that.
+/// A client of the store. A request fails with [`NoReply`] if a fault can explain the failure.
 pub(super) trait Protocol: Send {
     /// A linearizable read.
     fn get(&mut self, key: &str) -> Result<Option<Item>>;
@@ -21,7 +21,7 @@ pub(super) trait Protocol: Send {
     /// Puts a key with a lease. Returns whether the lease exists.
     fn attach(&mut self, key: &str, lease: &str) -> Result<bool>;
 
-    /// Returns whether the lease exists.
+    /// Renews a lease. Returns whether the lease exists.
     fn renew(&mut self, lease: &str) -> Result<bool>;
 
     /// Ends a lease, if it exists.
@@ -45,7 +45,8 @@ pub(super) struct Item {
 }
 
 impl Item {
-    /// Both protocols name the fields alike. `decode` turns their texts into keys and values.
+    /// Parses an item of either protocol, which name the fields alike. `decode` turns their texts
+    /// into keys and values.
     pub(super) fn parse(json: &Value, decode: fn(&str) -> Result<String>) -> Result<Item> {
         Ok(Item {
             key: decode(text(json, "/key")?)?,
@@ -81,7 +82,7 @@ pub(super) fn text<'a>(json: &'a Value, pointer: &str) -> Result<&'a str> {
     text.with_context(|| format!("no {pointer} in {json}"))
 }
 
-/// etcd's JSON has numbers as texts.
+/// The number at `pointer`. etcd's JSON has numbers as strings.
 pub(crate) fn number(json: &Value, pointer: &str) -> Result<u64> {
     match json.pointer(pointer).and_then(Value::as_u64) {
         Some(number) => Ok(number),
@@ -89,7 +90,7 @@ pub(crate) fn number(json: &Value, pointer: &str) -> Result<u64> {
     }
 }
 
-/// etcd's JSON leaves out an empty list.
+/// The list at `pointer`. etcd's JSON leaves out an empty list.
 pub(super) fn list<'a>(json: &'a Value, pointer: &str) -> &'a [Value] {
     let list = json.pointer(pointer).and_then(Value::as_array);
     list.map_or(&[], Vec::as_slice)

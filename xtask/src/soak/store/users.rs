@@ -1,4 +1,4 @@
-//! The users of the store. Access is closed, and must stay so.
+//! The users of the store. Authentication is enabled, and must stay so.
 
 use std::fs;
 use std::io::Write;
@@ -27,7 +27,7 @@ pub(crate) fn define(cluster: &Cluster) -> Result<()> {
     cluster.admin("access close").map(drop)
 }
 
-/// Checks that a new token gives the rights of its user, until it is revoked.
+/// Checks that a new token gives the permissions of its user, until it is revoked.
 pub(super) fn issue_and_revoke_token(cluster: &Cluster) -> Result<()> {
     cluster.announce("issue and revoke a token");
     let issued = cluster.admin(&format!("user token {WITH_TOKENS}"))?;

@@ -58,8 +58,10 @@ fn receive_grpc(etcd: &Etcd, running: &mut Option<Program>, from: u64) -> Result
             &format!("--rev={from}"),
         ]))?,
     };
-    let message = program.read(SILENCE_MAX).and_then(|it| it.context(SILENT));
-    let message = message.map_err(NoReply::because)?;
+    let message = program
+        .read(SILENCE_MAX)
+        .and_then(|line| line.context(SILENT))
+        .map_err(NoReply::because)?;
     ensure!(
         message.get("CompactRevision") == Some(&json!(0)),
         "revision {from} is lost: {message}"

@@ -1,8 +1,8 @@
-//! The load generator: each client sends its next request when it has the previous answer.
+//! A closed-loop load generator: each client sends its next request after the previous response.
 //!
 //! `raft-cli bench` uses it, and so does the comparison with etcd in `raft-kv/bench`.
 //!
-//! Every answer is checked. The revisions of a client's puts rise. A get finds a complete value
+//! Every response is checked. The revisions of a client's puts rise. A get finds a complete value
 //! that was written for its key, and is not older than the newest put that was acknowledged before
 //! the get.
 
@@ -18,12 +18,13 @@ use raft_kv_client::WriteError;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
-/// Longer latencies are counted as this.
+/// The highest latency that a histogram records. Longer latencies are clamped to it.
 const LATENCY_MAX_US: u64 = 600_000_000;
-/// How long a client pauses after an error. Without that, refused requests would make a busy loop.
+/// How long a client pauses after an error. Without a pause, rejected requests would cause a busy
+/// loop.
 const ERROR_PAUSE: Duration = Duration::from_millis(10);
 
-/// The kind of requests.
+/// The kind of request that a load sends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Op {
     Put,
@@ -60,11 +61,11 @@ pub(crate) trait Connection: Clone + Send + 'static {
     ) -> impl Future<Output = Result<Option<Found>, RequestFailure>> + Send;
 }
 
-/// Why a request has no answer.
+/// The error of a failed put or get.
 #[derive(Debug)]
 pub(crate) struct RequestFailure {
     pub(crate) message: String,
-    /// Whether it is a write that may have been applied.
+    /// Whether the request is a write that may have been applied.
     pub(crate) maybe_applied: bool,
 }
 
@@ -86,21 +87,22 @@ impl From<WriteError> for RequestFailure {
     }
 }
 
-/// A value that was read.
+/// The revision and origin of a value that a get or a watch has returned.
 pub(crate) struct Found {
-    /// The revision at which it was written.
+    /// The revision at which the value was written.
     pub(crate) revision: u64,
-    /// The number of its write. None if the value was not written for this key.
+    /// The sequence number of the write that produced the value. None if the value was not written
+    /// for this key.
     pub(crate) write: Option<u64>,
 }
 
-/// The keys of a cluster, and which of their writes were acknowledged.
+/// The keys that a load uses, with the acknowledged revisions that reads are checked against.
 pub(crate) struct Keys {
     value_size: usize,
     /// For each key, the newest revision of an acknowledged put.
     acknowledged: Vec<AtomicU64>,
-    /// The number of the next write. Every write has its own number, so that no two values are
-    /// equal.
+    /// The sequence number of the next write. Every write has its own number, so that no two values
+    /// are equal.
     next_write: AtomicU64,
 }
 
@@ -137,13 +139,13 @@ impl Keys {
         Ok(revision)
     }
 
-    /// Reads a key. Returns what is wrong with the answer, if anything.
+    /// Reads a key, and checks the reply. Returns a description of the violated guarantee, if any.
     pub(crate) async fn check(
         &self,
         connection: &mut impl Connection,
         key: u64,
     ) -> Result<Option<String>, RequestFailure> {
-        // Read before the request, because its answer may lack puts that end meanwhile.
+        // Load the acknowledged revision before the get, whose reply may miss concurrent puts.
         let acknowledged = self.acknowledged(key);
         let oldest = acknowledged.map_or(0, |revision| revision.load(Ordering::SeqCst));
         let found = connection.get(key).await?;
@@ -205,16 +207,17 @@ impl Keys {
 /// The number of requests, by result.
 #[derive(Default)]
 pub(crate) struct Counts {
-    /// Requests that were answered during the measurement, and the puts among them.
+    /// The number of requests that completed during the measurement.
     pub(crate) ops: u64,
+    /// The number of puts among `ops`.
     pub(crate) puts: u64,
-    /// All requests that were answered.
+    /// The number of all completed requests, including those of the warm-up.
     pub(crate) total_ops: u64,
-    /// Requests that were not applied.
+    /// The number of failed requests that were certainly not applied.
     pub(crate) errors: u64,
-    /// Writes that may have been applied.
+    /// The number of failed writes that may have been applied.
     pub(crate) unknown: u64,
-    /// Answers that break a guarantee.
+    /// The number of replies that violate a consistency guarantee.
     pub(crate) wrong: u64,
     pub(crate) first_error: Option<String>,
     pub(crate) first_wrong: Option<String>,
@@ -259,14 +262,14 @@ pub(crate) struct Results {
     pub(crate) elapsed: Duration,
 }
 
-/// Clients that send requests.
+/// A running load: client tasks that send requests until the load is finished.
 pub(crate) struct Load {
     state: Arc<State>,
     clients: JoinSet<Counts>,
     started: Instant,
 }
 
-/// State that the clients share.
+/// The state that all clients of a load share.
 struct State {
     keys: Arc<Keys>,
     op: Op,
@@ -308,7 +311,7 @@ impl Load {
         }
     }
 
-    /// The number of requests that were answered since the start.
+    /// The number of requests that have completed since the start.
     pub(crate) fn answered(&self) -> u64 {
         self.state.answered.load(Ordering::Relaxed)
     }
@@ -322,7 +325,7 @@ impl Load {
     /// Ends the measurement, and waits for the requests in progress.
     pub(crate) async fn finish(mut self) -> Results {
         self.state.is_measuring.store(false, Ordering::Relaxed);
-        // Taken before the clients end, because their last answers do not count.
+        // Stop the clock before the clients end, because their last responses do not count.
         let elapsed = self.started.elapsed();
         self.state.stop.store(true, Ordering::Relaxed);
 
@@ -388,8 +391,8 @@ async fn run_client(
 
         state.answered.fetch_add(1, Ordering::Relaxed);
         counts.total_ops += 1;
-        // Count a request even if it was sent before the measurement. Otherwise slow answers would
-        // be missing, and a slow cluster would look better.
+        // Count a request even if it was sent before the measurement. Otherwise slow responses
+        // would be missing, and a slow cluster would look better.
         if state.is_measuring.load(Ordering::Relaxed) {
             counts.ops += 1;
             if is_put {

@@ -1,9 +1,9 @@
-//! Values that can be checked: each says which write made it, and a checksum covers the key, the
-//! length and all bytes.
+//! Self-checking values for the load generator: each contains the number of its write, and a
+//! checksum covers the key, the length and all bytes.
 
 use fastrand::Rng;
 
-/// The number of the write, and the checksum.
+/// The size of the smallest value: 8 bytes for the write's number, and 8 for the checksum.
 const VALUE_BYTES_MIN: usize = 16;
 
 /// Makes a value of `size` bytes for a key. Smaller sizes than 16 bytes are rounded up.
@@ -20,7 +20,8 @@ pub(crate) fn encode(key: u64, write: u64, size: usize) -> Vec<u8> {
     value
 }
 
-/// Returns the number of the write. None if the value is damaged, or was written for another key.
+/// Returns the number of the write that produced `value`. None if the value is corrupt, or was
+/// written for another key.
 pub(crate) fn decode(key: u64, value: &[u8]) -> Option<u64> {
     let (body, sum) = value.split_last_chunk::<8>()?;
     let write = u64::from_le_bytes(*body.first_chunk::<8>()?);

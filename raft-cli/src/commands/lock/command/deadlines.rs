@@ -1,20 +1,21 @@
-//! When a command has to end, so that it is gone before another client can get the lock.
+//! The deadlines by which a command under a lock has to end, so that it is gone before another
+//! client can get the lock.
 
 use std::time::Duration;
 
 use rustix::time::{ClockId, clock_gettime};
 use serde::{Deserialize, Serialize};
 
-/// Two processes check the same deadlines, so both need the same clock, and exchange points in time
-/// instead of durations: a message can arrive late. The clock also runs while the machine is
-/// suspended, as the leader's clock does, and nobody can set it.
+/// The clock for deadlines, which the holder and the watchdog share. They exchange points in time
+/// instead of durations, because a message can arrive late. The clock cannot be set, and keeps
+/// running while the machine is suspended, as the leader's clock does.
 #[cfg(any(target_os = "linux", target_os = "android"))]
 const CLOCK: ClockId = ClockId::Boottime;
 // On other systems, the monotonic clock includes the time of a suspended machine.
 #[cfg(not(any(target_os = "linux", target_os = "android")))]
 const CLOCK: ClockId = ClockId::Monotonic;
 
-/// Limits on the time between SIGKILL and the end of the lock. The kernel needs a moment to end the
+/// Bounds on the time between SIGKILL and the lock's expiry. The kernel needs a moment to end the
 /// processes, and a busy machine is late to send the signal.
 const MARGIN_MIN: Duration = Duration::from_millis(100);
 const MARGIN_MAX: Duration = Duration::from_secs(1);
@@ -59,13 +60,14 @@ pub(super) struct Deadlines {
 }
 
 impl Deadlines {
-    /// For a lost lock: the command must end at once.
+    /// The deadlines for a lost lock: the command must end at once.
     pub(super) const PASSED: Deadlines = Deadlines {
         terminate: Moment(0),
         kill: Moment(0),
     };
 
-    /// For a lock that is held until `until`, by a lease with the time to live `ttl`.
+    /// Computes the deadlines for a lock that is held until `until`, by a lease with the time to
+    /// live `ttl`.
     ///
     /// SIGKILL is sent a twentieth of the TTL before the end, and SIGTERM a tenth before that,
     /// within limits. The rest of the TTL is for renewing the lease.

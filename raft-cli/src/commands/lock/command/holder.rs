@@ -1,5 +1,5 @@
-//! The holder's part in running a command: starts the watchdog, tells it when the lock was renewed,
-//! and forwards signals.
+//! The process that holds the lock: starts the watchdog, tells it when the lock was renewed, and
+//! forwards signals.
 
 use std::ffi::OsString;
 use std::fs::File;
@@ -24,21 +24,23 @@ use super::messages::{Cause, LineBuffer, Order, Report, parse, send_with, to_lin
 use super::process_group::{ProcessGroup, Status, adopt_orphans};
 use super::signals::Signals;
 
-/// How often to check that the watchdog works. It does not if it was stopped.
+/// How often the holder checks whether the watchdog, which may be stopped, has missed the lock's
+/// expiry.
 const WATCHDOG_CHECK_INTERVAL: Duration = Duration::from_millis(500);
-/// How long the watchdog may take to end the command after the lock is lost. Then the holder does
-/// it.
+/// How long the watchdog may take to end the command after the lock is lost. Then the holder kills
+/// both.
 const WATCHDOG_TIMEOUT: Duration = Duration::from_secs(3);
-/// How often, and how long, to wait until a killed process group is gone.
+/// How often to check whether a killed process group is gone.
 const GROUP_CHECK_INTERVAL: Duration = Duration::from_millis(10);
+/// How long to wait until a killed process group is gone.
 const KILL_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Until when the lock is certainly held. None if it is lost.
+/// The time until which the lock is certainly held. None if the lock is lost.
 pub(super) type HeldUntil = Option<Moment>;
 
-/// The command to run.
+/// The command to run under a lock.
 pub(super) struct Task<'a> {
-    /// The program and its arguments.
+    /// The executable and its arguments.
     pub(super) words: &'a [OsString],
     /// Additional environment variables.
     pub(super) environment: Vec<(&'static str, OsString)>,
@@ -46,24 +48,24 @@ pub(super) struct Task<'a> {
     pub(super) ttl: Duration,
 }
 
-/// The end of a command.
+/// How the command under a lock has ended.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct End {
     pub(super) reason: EndReason,
-    /// Whether no process of its group is left, so that the lock can be released.
+    /// Whether no process of the command's group is left, so that the lock can be released.
     pub(super) gone: bool,
 }
 
 /// Why a command has ended.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum EndReason {
-    /// It exited, or a signal from somebody else ended it.
+    /// The command exited, or was ended by a signal that the watchdog did not initiate.
     Exited(Status),
-    /// It was killed, or never started, because the lock might be lost.
+    /// The command was killed, or never started, because the lock might be lost.
     LockLost,
-    /// It was killed, because its watchdog was killed.
+    /// The command was killed, because its watchdog was killed.
     WatchdogKilled,
-    /// It could not be started. The watchdog has reported why.
+    /// The command could not be started. The watchdog has printed the error.
     NotStarted,
 }
 
@@ -82,7 +84,7 @@ pub(super) async fn run(
         None => holder.end_without_watchdog().await,
     };
 
-    // In a script, the next program may need the terminal that the command had.
+    // In a script, the next step may need the terminal that this command had.
     if let (Some(terminal), Some(group)) = (&holder.terminal, holder.group) {
         let had_terminal = terminal.has_foreground(group.id());
         terminal.take_back(group.id());
@@ -104,7 +106,7 @@ struct Holder {
     terminal: Option<Terminal>,
     /// The process group of the command. None until it has started.
     group: Option<ProcessGroup>,
-    /// The end of the lock, unless it is renewed.
+    /// When the lock expires, unless it is renewed.
     lock_end: Moment,
 }
 
@@ -154,8 +156,8 @@ impl Holder {
         })
     }
 
-    /// Talks to the watchdog until it reports the end of the command. Returns none if the watchdog
-    /// ended without that.
+    /// Exchanges messages with the watchdog until it reports the end of the command. Returns None
+    /// if the watchdog exits without that report.
     async fn serve_watchdog(&mut self, mut signals: Signals) -> Option<End> {
         let mut lines = LineBuffer::default();
         let mut is_lost = false;
@@ -166,7 +168,8 @@ impl Holder {
                     // The sender is dropped only after the lock is lost.
                     let until = changed.ok().and_then(|()| *self.held_until.borrow_and_update());
                     is_lost = until.is_none();
-                    // If the key of the lock was deleted, the lock is lost before its lease ends.
+                    // If the key of the lock was deleted, the lock is lost before its lease
+                    // expires.
                     self.lock_end = until.unwrap_or_else(|| self.lock_end.min(Moment::now()));
                     self.send(Order::SetDeadlines(deadlines(until, self.ttl)));
                 }
@@ -187,7 +190,8 @@ impl Holder {
         }
     }
 
-    /// Handles a message of the watchdog. Returns the end of the command, if that is the message.
+    /// Handles a message of the watchdog. Returns how the command ended, if the message reports
+    /// that.
     fn on_report(&mut self, line: &str) -> Option<End> {
         match parse(line)? {
             Report::Started(id) => {
@@ -251,7 +255,7 @@ impl Holder {
         }
     }
 
-    /// After the end of the lock, makes sure that the command ends: continues a stopped watchdog,
+    /// After the lock has expired, makes sure that the command ends: continues a stopped watchdog,
     /// and kills one that does not work.
     fn check_watchdog(&mut self) {
         let now = Moment::now();
@@ -271,8 +275,8 @@ impl Holder {
         }
     }
 
-    /// Sends a message, and never waits. The message is lost if the watchdog reads none. Then the
-    /// watchdog ends the command by the earlier deadlines.
+    /// Sends a message to the watchdog without blocking. If the socket is full, the message is
+    /// lost, and the watchdog ends the command by the earlier deadlines.
     fn send(&self, order: Order) {
         let _ = self.socket.try_write(to_line(order).as_bytes());
     }
@@ -300,8 +304,8 @@ impl Holder {
 
         let give_up = Moment::now().plus(KILL_TIMEOUT);
         loop {
-            // Sent each time, because `signal` does nothing until a process of the group is a child
-            // of this one.
+            // Send SIGKILL in each round, because `signal` does nothing until a process of the
+            // group is a child of this one.
             group.signal(Signal::KILL);
             group.reap();
 
@@ -337,7 +341,7 @@ struct Terminal {
 }
 
 impl Terminal {
-    /// None if the process has no terminal.
+    /// Opens the controlling terminal. None if the process has none.
     fn open() -> Option<Terminal> {
         let device = File::options().read(true).write(true).open("/dev/tty");
         Some(Terminal {
@@ -345,7 +349,8 @@ impl Terminal {
         })
     }
 
-    /// Moves a group to the foreground, if this process is there. Returns whether that worked.
+    /// Moves a group to the foreground, if this process is in the foreground. Returns whether that
+    /// worked.
     fn give(&self, group: Pid) -> bool {
         self.has_foreground(getpgrp()) && tcsetpgrp(&self.device, group).is_ok()
     }

@@ -1,4 +1,4 @@
-//! Starts this program again as a helper process, and executes the command.
+//! Starts raft-cli again as a helper process, and executes the command that runs under a lock.
 
 use std::ffi::{OsStr, OsString};
 use std::io::{self, Write};
@@ -9,35 +9,39 @@ use rustix::process::{Pid, getpid, getppid};
 
 use super::FAILED;
 
-/// The exit statuses of a command that has not started. Shells use the same.
+/// The exit status if the command cannot be executed, as in a shell.
 const CANNOT_RUN: u8 = 126;
+/// The exit status if the command does not exist, as in a shell.
 const NOT_FOUND: u8 = 127;
 
-/// The first argument of the helper processes.
+/// The first argument that makes raft-cli run as the watchdog.
 pub(super) const WATCHDOG: &str = "__lock-watchdog";
+/// The first argument that makes raft-cli run as the launcher.
 pub(super) const LAUNCHER: &str = "__lock-launch";
 
 /// The second argument of the watchdog: whether its command gets SIGTERM before SIGKILL when the
 /// holder is gone.
 ///
-/// It does not if this lock is held under another one. When the outer watchdog kills the holder,
-/// the outer lock is about to end, so the inner command must end at once too.
+/// The command gets no grace period if this lock is held under another one. When the outer watchdog
+/// kills the holder, the outer lock is about to end, so the inner command must end at once too.
 pub(super) const WITH_GRACE_PERIOD: &str = "with-grace-period";
 pub(super) const AT_ONCE: &str = "at-once";
 
-/// This program, even if its file was replaced since it was started.
+/// Builds a `Command` that starts the running binary again. On Linux, that works even if its file
+/// was replaced.
 pub(super) fn this_program() -> Command {
     #[cfg(target_os = "linux")]
     let path = std::path::PathBuf::from("/proc/self/exe");
     #[cfg(not(target_os = "linux"))]
     let path = std::env::current_exe().unwrap_or_else(|_| "raft-cli".into());
     let mut command = Command::new(path);
-    // Otherwise, `ps -f` would show `/proc/self/exe`.
+    // Set the process name, or `ps -f` would show `/proc/self/exe`.
     command.arg0("raft-cli");
     command
 }
 
-/// The launcher of a command. It is a child of this process, and leads a new process group.
+/// Builds the `Command` for the launcher, which will be a child of this process, and lead a new
+/// process group.
 pub(super) fn launcher(words: &[OsString]) -> Command {
     let mut command = this_program();
     command.arg(LAUNCHER).arg(getpid().to_string()).args(words);
@@ -47,9 +51,9 @@ pub(super) fn launcher(words: &[OsString]) -> Command {
 
 /// Replaces this process, the launcher, by the command. Returns only if that fails.
 ///
-/// Before that, it asks the kernel to kill it when its parent, the watchdog, ends. A process can
-/// only ask this for itself, and it stays in force for the command. The kernel drops it for a
-/// program that gains privileges when it is executed (set-user-ID).
+/// The launcher first asks the kernel for SIGKILL when its parent, the watchdog, ends. A process
+/// can only request this for itself, and the request survives `exec`, unless the executable gains
+/// privileges (set-user-ID).
 pub(super) fn execute(parent: &OsStr, words: &[OsString]) -> ExitCode {
     let parent = parent
         .to_str()
@@ -65,7 +69,7 @@ pub(super) fn execute(parent: &OsStr, words: &[OsString]) -> ExitCode {
     {
         return failed(FAILED, program, &error.into());
     }
-    // The watchdog may have ended before the request.
+    // The watchdog may have ended before the parent death signal was set.
     if getppid() != Some(parent) {
         return ExitCode::from(FAILED);
     }

@@ -22,27 +22,27 @@ use super::process_group::Status;
 /// Limit on the length of a line. All messages are shorter.
 const LINE_BYTES_MAX: usize = 256;
 
-/// A message to the watchdog.
+/// A message from the lock's holder to the watchdog.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(super) enum Order {
-    /// Replaces the deadlines of the command. The first one starts it.
+    /// Replaces the deadlines of the command. The first such message starts the command.
     SetDeadlines(Deadlines),
     /// Forwards a signal to the command.
     Forward(i32),
 }
 
-/// A message to the holder.
+/// A message from the watchdog to the lock's holder.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(super) enum Report {
     /// The command has started. Its process id is also that of its process group.
     Started(i32),
-    /// This signal has stopped the command.
+    /// The command was stopped by the signal with this number.
     Stopped(i32),
     /// The command has ended. This is the last message.
     Ended {
         status: Status,
         cause: Cause,
-        /// Whether no process of its group is left.
+        /// Whether no process of the command's group is left.
         gone: bool,
     },
 }
@@ -50,20 +50,20 @@ pub(super) enum Report {
 /// Why a command has ended.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(super) enum Cause {
-    /// It exited, or a signal from somebody else ended it.
+    /// The command exited, or was ended by a signal that the watchdog did not initiate.
     Exit,
-    /// The watchdog ended it, because the lock might be lost.
+    /// The watchdog ended the command, because the lock might be lost.
     Deadline,
-    /// The watchdog ended it, because the holder is gone.
+    /// The watchdog ended the command, because the holder is gone.
     HolderGone,
 }
 
-/// Formats a message as a line.
+/// Formats a message as a line of JSON.
 pub(super) fn to_line(message: impl Serialize) -> String {
     format!("{}\n", json!(message))
 }
 
-/// Parses a line. None if it is not a message.
+/// Parses a line of JSON as a message. None if the line is malformed.
 pub(super) fn parse<T: DeserializeOwned>(line: &str) -> Option<T> {
     serde_json::from_str(line).ok()
 }
@@ -100,7 +100,7 @@ pub(super) fn send_with(socket: &UnixStream, line: &str, descriptor: impl AsFd) 
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
     let mut control = SendAncillaryBuffer::new(&mut space);
     let pushed = control.push(SendAncillaryMessage::ScmRights(&descriptors));
-    assert!(pushed, "there is room for one descriptor");
+    assert!(pushed, "the control buffer has capacity for one descriptor");
 
     let bytes = [IoSlice::new(line.as_bytes())];
     let sent = sendmsg(socket, &bytes, &mut control, SendFlags::empty())?;
@@ -123,7 +123,7 @@ pub(super) fn receive(
     let mut parts = [IoSliceMut::new(bytes)];
     #[cfg(target_os = "linux")]
     let flags = RecvFlags::CMSG_CLOEXEC;
-    // Other systems do not have this flag. The command gets another standard input anyway.
+    // Other systems do not have `CMSG_CLOEXEC`. The command gets another standard input anyway.
     #[cfg(not(target_os = "linux"))]
     let flags = RecvFlags::empty();
     let received = recvmsg(socket, &mut parts, &mut control, flags)?;

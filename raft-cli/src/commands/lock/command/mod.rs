@@ -25,7 +25,7 @@
 //! There are two exceptions: processes that left the group, and a watchdog that is stopped or
 //! killed together with the holder.
 //!
-//! `deadlines` says when to end a command. `messages` are exchanged between the holder and the
+//! `deadlines` says when to end a command. `messages` is the protocol between the holder and the
 //! watchdog. `holder` and `signals` run in the first process. `watchdog` is the second one, and
 //! `launch` starts both lower processes.
 
@@ -51,7 +51,9 @@ use self::deadlines::Moment;
 use self::holder::{End, EndReason, HeldUntil, Task};
 use self::launch::{AT_ONCE, LAUNCHER, WATCHDOG};
 pub(super) use self::signals::Signals;
-use super::{ExitResult, FAILED, Request, abandon, cannot, end_at_signals, lost, status_of_signal};
+use super::{
+    ExitResult, FAILED, LockRequest, abandon, cannot, end_at_signals, lost, status_of_signal,
+};
 use crate::context::Context;
 use crate::failure::{Exit, Failure, Outcome};
 use crate::system;
@@ -64,7 +66,7 @@ pub(super) fn check_supported() -> Outcome {
     Ok(())
 }
 
-/// Runs a helper process, if `arguments` are those of one. Returns its exit status.
+/// Runs as the watchdog or the launcher, if `arguments` ask for one. Returns its exit status.
 pub(crate) fn run_helper(arguments: impl Iterator<Item = OsString>) -> Option<ExitCode> {
     let words: Vec<OsString> = arguments.skip(1).collect();
     let (helper, rest) = words.split_first()?;
@@ -79,7 +81,7 @@ pub(crate) fn run_helper(arguments: impl Iterator<Item = OsString>) -> Option<Ex
     }
 }
 
-impl Request {
+impl LockRequest {
     /// Runs the command, and releases the lock when all of its processes are gone.
     pub(super) async fn run_command(
         &self,
@@ -89,7 +91,7 @@ impl Request {
     ) -> ExitResult {
         let signals = Signals::forwarded().map_err(|error| cannot("catch signals", error))?;
         // Signals that arrive from now on are also in `signals`, so none is missed.
-        if let Some(signal) = early_signals.arrived() {
+        if let Some(signal) = early_signals.try_next() {
             lock.release().await?;
             return Ok(status_of_signal(signal));
         }
@@ -157,12 +159,12 @@ impl Request {
                 Exit::Other,
                 "the command's watchdog was killed, so the command was killed too",
             )),
-            // The watchdog has reported why.
+            // The watchdog has already printed the error.
             EndReason::NotStarted => Ok(FAILED),
         }
     }
 
-    /// The additional environment variables of the command.
+    /// The environment variables that tell the command about its lock and the cluster.
     fn environment(&self, lock: &Lock, context: &Context) -> Vec<(&'static str, OsString)> {
         let mut environment = context.cluster_variables();
 
@@ -194,7 +196,7 @@ fn held_until(lock: &Lock) -> HeldUntil {
     (!remaining.is_zero()).then(|| now.plus(remaining))
 }
 
-/// Reports every renewal, until the lock is lost.
+/// Publishes the lock's new expiry after every renewal, until the lock is lost.
 async fn report_renewals(lock: &Lock, renewals: &watch::Sender<HeldUntil>) {
     let mut last = None;
     while !lock.is_lost() {

@@ -1,9 +1,8 @@
-//! The process group of a command.
+//! Signals and reaps the process group of a command that runs under a lock.
 //!
-//! A signal must never reach processes of somebody else. When a group is gone, the kernel can use
-//! its id again. But it does not as long as the group has a child of this process that was not
-//! waited for. So a signal is only sent if there is such a child, and only this file waits for
-//! children.
+//! A signal must never reach unrelated processes. When a group is gone, the kernel can use its id
+//! again. But it does not as long as the group has a child of this process that was not waited for.
+//! So a signal is only sent if there is such a child, and only this file waits for children.
 
 use std::io;
 
@@ -17,9 +16,9 @@ use serde::{Deserialize, Serialize};
 /// How a process ended.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(super) enum Status {
-    /// With this exit status.
+    /// The process exited with this status.
     Exited(i32),
-    /// By this signal.
+    /// The process was terminated by the signal with this number.
     Signaled(i32),
 }
 
@@ -34,10 +33,10 @@ impl Status {
     }
 }
 
-/// What happened to the leader of a group, which is the command itself.
+/// A state change of the process group's leader, which is the command itself.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Change {
-    /// This signal stopped it.
+    /// The command was stopped by the signal with this number.
     Stopped(i32),
     Ended(Status),
 }
@@ -61,15 +60,15 @@ impl ProcessGroup {
 
     /// Sends a signal to all processes of the group. Returns false if it was not sent.
     pub(super) fn signal(self, signal: Signal) -> bool {
-        // This fails if no process of the group is a child of this one. NOWAIT leaves the status of
-        // an ended child to `reap`.
+        // `waitid` fails if no process of the group is a child of this one. NOWAIT leaves the
+        // status of an ended child to `reap`.
         let look = WaitIdOptions::EXITED | WaitIdOptions::NOHANG | WaitIdOptions::NOWAIT;
         waitid(WaitId::Pgid(Some(self.id)), look).is_ok()
             && kill_process_group(self.id, signal).is_ok()
     }
 
-    /// Waits for all children that have ended, also for those outside of the group. Returns what
-    /// happened to the leader, if anything.
+    /// Reaps all children that have ended, including those outside the group. Returns the state
+    /// change of the group's leader, if any.
     pub(super) fn reap(self) -> Option<Change> {
         let mut change = None;
         // One signal can report several children, so wait until none is left.

@@ -24,7 +24,7 @@ const FORWARDED: [Signal; 9] = [
 /// The signals that ask the holder to release the lock.
 const ENDING: [Signal; 4] = [Signal::INT, Signal::TERM, Signal::HUP, Signal::QUIT];
 
-/// Catches signals. The kernel's default actions do not come back when this is dropped.
+/// A stream of caught signals. Dropping it does not restore the kernel's default actions.
 pub(crate) struct Signals {
     caught: Vec<(i32, tokio::signal::unix::Signal)>,
 }
@@ -34,11 +34,12 @@ impl Signals {
     ///
     /// Without a command, SIGINT is caught even if it is ignored. A script starts processes with
     /// `&` that way, and they must still release the lock. With a command, the signal stays
-    /// ignored, because the command inherits that. SIGHUP always does, so that `nohup` works.
+    /// ignored, because the command inherits that. An ignored SIGHUP always stays ignored, so that
+    /// `nohup` works.
     ///
     /// # Panics
     /// Outside of a tokio runtime.
-    pub(crate) fn ending(with_command: bool) -> io::Result<Signals> {
+    pub(crate) fn catch_terminating(with_command: bool) -> io::Result<Signals> {
         Signals::catch(&ENDING, if with_command { &[] } else { &[Signal::INT] })
     }
 
@@ -67,8 +68,8 @@ impl Signals {
         poll_fn(|cx| self.poll(cx)).await
     }
 
-    /// The number of a signal that has arrived already.
-    pub(crate) fn arrived(&mut self) -> Option<i32> {
+    /// Returns the number of a pending signal, without waiting.
+    pub(crate) fn try_next(&mut self) -> Option<i32> {
         match self.poll(&mut Context::from_waker(Waker::noop())) {
             Poll::Ready(number) => Some(number),
             Poll::Pending => None,
@@ -91,7 +92,7 @@ pub(super) fn is_ignored(signal: i32) -> bool {
     ignored_mask(&status) >> (signal - 1) & 1 == 1
 }
 
-/// The ignored signals in `/proc/PID/status`, one bit each.
+/// Parses the mask of ignored signals in `/proc/PID/status`, one bit each.
 fn ignored_mask(status: &str) -> u64 {
     let line = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
     line.and_then(|mask| u64::from_str_radix(mask.trim(), 16).ok())

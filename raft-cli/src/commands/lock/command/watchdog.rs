@@ -1,6 +1,6 @@
 //! The watchdog: starts the command as its child, and ends it before the lock can be lost.
 //!
-//! It has one thread and never waits for the holder. It knows when the lock ends, and checks the
+//! It has one thread and never waits for the holder. It knows when the lock expires, and checks the
 //! clock. If the holder is silent, the last deadlines apply. If the holder ends, the command ends
 //! too.
 //!
@@ -32,7 +32,7 @@ use super::signals::is_ignored;
 const CLOCK_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// How often to check whether an ending process group is gone. No event reports that.
 const GROUP_CHECK_INTERVAL: Duration = Duration::from_millis(10);
-/// A killed process that is still there after this time hangs in the kernel.
+/// How long to wait for a killed process. If it still exists then, it hangs in the kernel.
 const KILL_TIMEOUT: Duration = Duration::from_secs(2);
 
 struct Watchdog {
@@ -41,22 +41,22 @@ struct Watchdog {
     holder_gone: bool,
     /// Whether to kill the command at once when the holder is gone.
     kill_at_once: bool,
-    /// Becomes readable after a signal.
+    /// A socket that becomes readable when the watchdog receives a signal.
     signals: UnixStream,
     group: ProcessGroup,
     deadlines: Deadlines,
     /// How the command has ended. None while it runs.
     status: Option<Status>,
-    /// Set when the process group gets SIGTERM.
+    /// The progress of terminating the command. None until its process group gets SIGTERM.
     ending: Option<Ending>,
 }
 
-/// The end of a process group.
+/// The state of a process group that has been sent SIGTERM.
 struct Ending {
     cause: Cause,
     /// When to send SIGKILL.
     kill: Moment,
-    /// When it was sent.
+    /// When SIGKILL was sent. None until then.
     killed: Option<Moment>,
 }
 
@@ -76,7 +76,7 @@ pub(super) fn run(words: &[OsString], kill_at_once: bool) -> ExitCode {
     }
 }
 
-/// Starts the command. Returns none if the holder is gone, or the lock is about to end.
+/// Starts the command. Returns None if the holder is gone, or the lock is about to expire.
 fn start(words: &[OsString], kill_at_once: bool) -> io::Result<Option<Watchdog>> {
     let holder = UnixStream::from(io::stdin().as_fd().try_clone_to_owned()?);
     // Catch signals before the command starts, because its end is reported by a signal too.
@@ -96,8 +96,10 @@ fn start(words: &[OsString], kill_at_once: bool) -> io::Result<Option<Watchdog>>
     }
 
     let child = launcher(words).stdin(Stdio::from(input)).spawn()?;
-    let id = i32::try_from(child.id()).ok().and_then(Pid::from_raw);
-    let id = id.ok_or_else(|| io::Error::other("it has no process id"))?;
+    let id = i32::try_from(child.id())
+        .ok()
+        .and_then(Pid::from_raw)
+        .ok_or_else(|| io::Error::other("it has no process id"))?;
 
     let mut watchdog = Watchdog {
         holder,
@@ -122,8 +124,9 @@ fn start(words: &[OsString], kill_at_once: bool) -> io::Result<Option<Watchdog>>
 fn catch_signals() -> io::Result<UnixStream> {
     let (readable, written) = UnixStream::pair()?;
     readable.set_nonblocking(true)?;
-    let ending = [SIGTERM, SIGINT, SIGHUP, SIGQUIT].into_iter();
-    let ending = ending.filter(|signal| !is_ignored(*signal));
+    let ending = [SIGTERM, SIGINT, SIGHUP, SIGQUIT]
+        .into_iter()
+        .filter(|signal| !is_ignored(*signal));
     for signal in ending.chain([SIGCHLD]) {
         pipe::register(signal, written.try_clone()?)?;
     }
@@ -140,7 +143,7 @@ fn first_order(
     loop {
         let mut bytes = [0; 256];
         let (count, descriptor) = receive(holder, &mut bytes)?;
-        // The descriptor comes with the first bytes, but the line may arrive in parts.
+        // The descriptor comes with the first bytes, but the line may arrive in several reads.
         input = descriptor.or(input);
         if count == 0 {
             return Ok(None);
@@ -220,7 +223,7 @@ impl Watchdog {
     fn finished_by(&self, now: Moment) -> Option<Cause> {
         let ending = self.ending.as_ref()?;
         // While the lock is held, a process that hangs does no harm. Keep waiting for it until the
-        // lock ends.
+        // lock expires.
         let hangs = |killed: Moment| now >= killed.max(self.deadlines.kill).plus(KILL_TIMEOUT);
         let gone = self.status.is_some() && self.group.is_gone();
         (gone || ending.killed.is_some_and(hangs)).then_some(ending.cause)
@@ -247,7 +250,7 @@ impl Watchdog {
         if !self.holder_gone {
             sources.push(PollFd::new(&self.holder, PollFlags::IN));
         }
-        // Whatever the result is, the caller checks everything.
+        // The result of `poll` does not matter, because the loop checks every source anyway.
         let _ = poll(&mut sources, Some(&timeout));
 
         while matches!(self.signals.read(&mut [0; 64]), Ok(1..)) {}
@@ -272,7 +275,7 @@ impl Watchdog {
                     while let Some(line) = self.lines.next() {
                         self.on_order(&line);
                     }
-                    // The other side is not a holder if its line is too long.
+                    // Treat an overlong line, which no holder sends, like a closed socket.
                     self.holder_gone = pushed.is_err();
                 }
                 Ok(_) | Err(_) => self.holder_gone = true,
@@ -282,7 +285,7 @@ impl Watchdog {
 
     fn on_order(&mut self, line: &str) {
         match parse(line) {
-            // This does not stop an end that has begun. SIGKILL then follows as planned.
+            // New deadlines do not cancel a termination that has begun. SIGKILL still follows.
             Some(Order::SetDeadlines(deadlines)) => self.deadlines = deadlines,
             // After the deadline, a signal such as SIGCONT must not let the command do more work.
             Some(Order::Forward(signal)) if Moment::now() < self.deadlines.terminate => {
@@ -296,7 +299,7 @@ impl Watchdog {
 
     /// Sends a message to the holder, and never waits for it.
     fn report(&mut self, report: Report) {
-        // This fails if the holder is gone, or does not read.
+        // The write fails if the holder is gone, or does not read.
         let _ = self.holder.write_all(to_line(report).as_bytes());
     }
 }

@@ -1,11 +1,10 @@
-//! Waiting times before retries. They double, and a random part keeps clients from retrying at the
-//! same moment.
+//! Exponential backoff, with jitter that keeps clients from retrying at the same moment.
 
 use std::time::Duration;
 
 use fastrand::Rng;
 
-/// A waiting time that doubles from `min` to `max` until it is reset.
+/// A retry delay that doubles from `min` to `max` until it is reset.
 #[derive(Debug, Clone)]
 pub(super) struct Backoff {
     min: Duration,
@@ -15,7 +14,7 @@ pub(super) struct Backoff {
 
 impl Backoff {
     pub(super) fn new(min: Duration, max: Duration) -> Backoff {
-        // 0 would never double.
+        // A delay of 0 would never grow by doubling.
         let min = min.max(Duration::from_millis(1));
         Backoff {
             min,
@@ -24,14 +23,14 @@ impl Backoff {
         }
     }
 
-    /// Returns the next waiting time: a random part of the current one, but at least half.
+    /// Returns a random delay between half and all of the current one, and doubles the current one.
     pub(super) fn next(&mut self, rng: &mut Rng) -> Duration {
         let wait = with_jitter(self.current, rng);
         self.current = (self.current * 2).min(self.max);
         wait
     }
 
-    /// The waiting time of one request that has already waited this often.
+    /// The delay for a single request that has already been retried `retries` times.
     pub(super) fn after(&self, waits: u8, rng: &mut Rng) -> Duration {
         let factor = 2_u32.saturating_pow(waits.into());
         with_jitter(self.min.saturating_mul(factor).min(self.max), rng)

@@ -1,10 +1,10 @@
-//! The limits and waiting times of the request machine.
+//! The limits, timeouts and backoff settings of the client's request machine.
 
 use std::time::Duration;
 
 use bytes::Bytes;
 
-/// The longest waiting time. It is so short that sums and multiples of such times cannot overflow.
+/// The upper limit for configured durations, so that their sums and multiples cannot overflow.
 pub(crate) const WAIT_MAX: Duration = Duration::from_secs(24 * 60 * 60);
 
 /// Which node a client asks first for a linearizable read.
@@ -15,12 +15,12 @@ pub(crate) const WAIT_MAX: Duration = Duration::from_secs(24 * 60 * 60);
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum ReadFrom {
-    /// The leader. The client needs only one connection.
+    /// Read from the leader. The client needs only one connection.
     Leader,
-    /// All nodes in round-robin order, so that more nodes serve more reads.
+    /// Read from all nodes in round-robin order, so that more nodes serve more reads.
     AllNodes,
-    /// The first endpoint, for example because it is the nearest. Streams, such as watches, prefer
-    /// it too.
+    /// Read from the first endpoint, for example because it is the nearest. Streams, such as
+    /// watches, prefer it too.
     FirstEndpoint,
 }
 
@@ -83,7 +83,7 @@ pub struct Config {
     /// Default 1 MiB.
     pub stream_bytes_max: usize,
     /// If an endpoint with streams sends nothing for this time, the client asks for its status. If
-    /// it does not answer or knows no leader for three times as long, the streams move to another
+    /// it does not respond or knows no leader for three times as long, the streams move to another
     /// endpoint. They stay while the node still responds to earlier requests. A shorter time causes
     /// more such requests. A longer time delays the detection. Default 2 s.
     pub stream_check: Duration,
@@ -94,7 +94,7 @@ pub struct Config {
 }
 
 impl Config {
-    /// Limits all times to [`WAIT_MAX`].
+    /// Caps all durations at [`WAIT_MAX`].
     pub(super) fn limit_times(&mut self) {
         for time in [
             &mut self.suspect_after,

@@ -1,4 +1,4 @@
-//! The known endpoints, their connections and their last answers.
+//! The endpoints that the client knows, with their connections and last known states.
 //!
 //! The list contains the addresses that the caller gave, and those of the current members. Other
 //! addresses are temporary: a request is for them, or a node named them as the leader's. They are
@@ -11,12 +11,13 @@ use raft_node_protocol::{AppError, MemberAddresses};
 use super::{ConnectionId, RequestKey, Time};
 use crate::failure::{EndpointReport, EndpointState};
 
-/// No member has a longer address, in bytes.
+/// The maximum length of a member's address, in bytes.
 const ADDRESS_BYTES_MAX: usize = 1024;
 
 /// The position of an endpoint in the list. A new endpoint may reuse the position of a removed one.
 pub(super) type EndpointIndex = usize;
 
+/// The state of the connection to an endpoint.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Link {
     Down,
@@ -27,9 +28,9 @@ pub(super) enum Link {
 /// How the client reaches an endpoint.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Route {
-    /// There was no attempt yet, or the last one has failed or is still open.
+    /// There was no attempt to connect yet, or the last one has failed or is still open.
     Unknown,
-    /// A direct attempt and one through another node are open.
+    /// A direct and a forwarded attempt to connect are both in progress.
     Racing,
     /// The last connection was direct.
     Direct,
@@ -42,14 +43,14 @@ pub(super) struct Endpoint<E: AppError> {
     pub(super) address: String,
     /// Whether the caller gave the address when it created the machine.
     given: bool,
-    /// Whether it is the address of a current member.
+    /// Whether this is the address of a current member.
     member: bool,
     pub(super) link: Link,
     pub(super) route: Route,
-    /// Since when the node of the present connection has failed to show that it is connected to the
-    /// rest of the cluster. Only for an address that is no member's.
+    /// Since when the connected node has failed to show that it is in contact with the rest of the
+    /// cluster. Only set for an address that is no member's, such as a load balancer's.
     pub(super) cut_off_since: Option<Time>,
-    /// The protocol of its last connection.
+    /// The protocol version of the endpoint's last connection.
     pub(super) protocol: ProtocolVersion,
     pub(super) state: EndpointState<E>,
     /// The request id of the open status request, if there is one.
@@ -61,25 +62,25 @@ pub(super) struct Endpoint<E: AppError> {
     /// The id of the newest request that the node has responded to. Ids rise, so it shows how far
     /// the node has worked through its queue.
     pub(super) served_id: u64,
-    /// When `served_id` last rose.
+    /// When `newest_served_id` last rose.
     pub(super) served_at: Time,
     /// The number of streams on this endpoint.
     pub(super) streams: usize,
-    /// When the endpoint last showed that it is connected to the rest of the cluster. Only valid
+    /// When the endpoint last showed that it is in contact with the rest of the cluster. Only valid
     /// while it has streams.
     pub(super) proved_at: Time,
-    /// The index that the endpoint must have applied to show that. This is the highest one that the
-    /// client knew at the check before.
+    /// The index that the node must have applied to count as in contact with the cluster: the
+    /// highest applied index that the client knew at the previous stream check.
     pub(super) wanted_applied: u64,
-    /// The highest applied index that the client knew at the last check.
+    /// The highest applied index that the client knew at the last stream check.
     pub(super) known_applied: u64,
-    /// The time of the next check. Only valid while it has streams.
+    /// The time of the next stream check. Only valid while the endpoint has streams.
     pub(super) check_at: Time,
     /// The earliest time to send a linearizable read, unless the node leads.
     pub(super) reads_paused_until: Time,
-    /// When the first such read since the node's last response was sent.
+    /// When the first follower read since the node's last response was sent.
     pub(super) silent_since: Option<Time>,
-    /// The earliest time to connect for such reads.
+    /// The earliest time to open a connection for follower reads.
     pub(super) connect_for_reads_at: Time,
     /// Requests for this endpoint only, which wait for the connection.
     pub(super) waiting: Vec<RequestKey>,
@@ -133,10 +134,11 @@ impl<E: AppError> Endpoint<E> {
 
 #[derive(Debug)]
 pub(super) struct Endpoints<E: AppError> {
-    /// Positions without an endpoint are free.
+    /// The endpoints, by `EndpointIndex`. A `None` slot is free for reuse.
     list: Vec<Option<Endpoint<E>>>,
     /// The log index of the newest membership that a node has sent; 0 before the first.
     members_at: u64,
+    /// The position that round-robin selection chose last.
     rotation: usize,
 }
 
@@ -157,15 +159,15 @@ impl<E: AppError> Endpoints<E> {
         endpoints
     }
 
-    /// Returns the position of an address. Adds it if it is missing. The caller must then connect
-    /// to it.
+    /// Returns the position of an address, and adds the address if it is missing. The caller must
+    /// then connect to it.
     pub(super) fn index_of(&mut self, address: &str) -> EndpointIndex {
         if let Some(index) = self.find(address) {
             return index;
         }
 
         let endpoint = Some(Endpoint::new(address.to_owned()));
-        // Reused, so that the list does not grow with every address that was ever named.
+        // Reuse a free slot, so that the list does not grow with every address that was ever named.
         let free = self.list.iter_mut().enumerate().find(|(_, e)| e.is_none());
         if let Some((index, free)) = free {
             *free = endpoint;
@@ -188,7 +190,7 @@ impl<E: AppError> Endpoints<E> {
             endpoint.member = false;
         }
 
-        // Checked, because a faulty node could send anything.
+        // Validate the addresses, because a faulty node could send anything.
         for address in members.addresses.iter().filter(|address| fits(address)) {
             let index = self.index_of(address);
             if let Some(endpoint) = self.get_mut(index) {
@@ -202,7 +204,8 @@ impl<E: AppError> Endpoints<E> {
         }
     }
 
-    /// Keeps an address that was reached, until a node sends the addresses of the members.
+    /// Treats an address that was reached as a member's, until a node sends the addresses of the
+    /// members.
     pub(super) fn presume_member(&mut self, index: EndpointIndex) {
         if self.members_at == 0
             && let Some(endpoint) = self.get_mut(index)
@@ -212,7 +215,7 @@ impl<E: AppError> Endpoints<E> {
         }
     }
 
-    /// Whether this is a possible address that is not in the list.
+    /// Whether `address` is valid, and not in the list yet.
     pub(super) fn is_new(&self, address: &str) -> bool {
         fits(address) && self.find(address).is_none()
     }
@@ -246,7 +249,7 @@ impl<E: AppError> Endpoints<E> {
         self.list.iter().flatten()
     }
 
-    /// The number of positions.
+    /// The number of slots, including the free ones.
     pub(super) fn len(&self) -> usize {
         self.list.len()
     }
@@ -265,22 +268,22 @@ impl<E: AppError> Endpoints<E> {
         self.iter().any(|endpoint| endpoint.connection().is_some())
     }
 
-    /// The next connected endpoint, in turn.
+    /// The next connected endpoint, in round-robin order.
     pub(super) fn rotate(&mut self) -> Option<EndpointIndex> {
         self.rotate_but(None)
     }
 
-    /// The next connected endpoint, in turn, except for one.
+    /// The next connected endpoint other than `avoid`, in round-robin order.
     pub(super) fn rotate_but(&mut self, avoid: Option<EndpointIndex>) -> Option<EndpointIndex> {
         self.rotate_to(|index, endpoint| Some(index) != avoid && endpoint.connection().is_some())
     }
 
-    /// The next endpoint that is not connected, in turn.
+    /// The next endpoint that is not connected, in round-robin order.
     pub(super) fn rotate_down(&mut self) -> Option<EndpointIndex> {
         self.rotate_to(|_, endpoint| endpoint.link == Link::Down)
     }
 
-    /// The next member or given endpoint, in turn, whether it is connected or not.
+    /// The next member or given endpoint, in round-robin order, whether it is connected or not.
     pub(super) fn rotate_all(&mut self) -> Option<EndpointIndex> {
         self.rotate_to(|_, endpoint| endpoint.member || endpoint.given)
     }
@@ -290,7 +293,7 @@ impl<E: AppError> Endpoints<E> {
         fits: impl Fn(EndpointIndex, &Endpoint<E>) -> bool,
     ) -> Option<EndpointIndex> {
         let count = self.list.len();
-        // Starts after the last choice, and returns to it only if no other fits.
+        // Start after the last choice, and return to it only if no other endpoint is eligible.
         let index = (1..=count)
             .map(|step| (self.rotation + step) % count)
             .find(|&index| {

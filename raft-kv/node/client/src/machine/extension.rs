@@ -1,4 +1,4 @@
-//! What a client adds to the requests that every node understands: reads and streams.
+//! Traits for the protocol-specific requests of a client: reads and streams.
 //!
 //! The machine decides where and when to send them. These traits say what to send.
 
@@ -10,82 +10,86 @@ use crate::failure::Failure;
 
 /// The reads and streams of a protocol. `()` has none.
 pub trait Extension<P: Protocol>: 'static {
-    /// A request with one reply.
+    /// The protocol's reads: requests with one reply.
     type Read: Read<P>;
-    /// A request with many replies.
+    /// The protocol's streams: requests with many replies, such as watches.
     type Stream: Stream<P>;
 }
 
-/// A message of the streams of an extension.
+/// The type of the messages that the streams of the extension `X` deliver.
 pub type Message<P, X> = <<X as Extension<P>>::Stream as Stream<P>>::Message;
 
-/// A request with one reply, which is safe to repeat.
+/// A read: a request with one reply, which is safe to retry.
 pub trait Read<P: Protocol>: Clone + Send + Sync + 'static {
-    /// The request. A node answers only when it has applied the index `min_applied`.
+    /// Builds the protocol's request. A node serves it only after applying the index `min_applied`.
     fn request(&self, freshness: Freshness, min_applied: u64) -> P::Request;
 
-    /// Whether the answer depends on more than the replicated state, such as the leader's clock.
+    /// Whether only the leader can serve the read, because the reply depends on more than the
+    /// replicated state, such as the leader's clock.
     fn needs_leader(&self) -> bool;
 
-    /// Whether this is the kind of reply that the request must get.
+    /// Whether `reply` has the type that this read expects.
     fn accepts(&self, reply: &P::Reply) -> bool;
 
-    /// Whether it is sent before all other requests that wait, because it must not be late.
+    /// Whether the read is time-critical, and so is sent ahead of all other queued requests.
     fn is_urgent(&self) -> bool;
 }
 
-/// A request with many replies, and the position from which it continues on another node.
+/// A stream: a request with many replies, and the position from which it resumes on another node.
 pub trait Stream<P: Protocol>: Debug + Send + 'static {
-    /// What the caller receives.
+    /// The type of the messages that the caller receives.
     type Message: Send + 'static;
 
     /// Checks the request before it is sent for the first time.
     ///
     /// # Errors
-    /// Why every node would refuse it.
+    /// The error with which every node would reject the request.
     fn validate(&self) -> Result<(), RequestError<P::Error>>;
 
-    /// The request that starts the stream on a node, at the present position.
+    /// Builds the request that starts the stream on a node, at the current position.
     fn start(&mut self) -> P::Request;
 
-    /// The request that ends the stream with this id on its node.
+    /// Builds the request that ends the stream with this id on its node.
     fn stop(request_id: u64) -> P::Request;
 
-    /// What a reply means. None if it belongs to another kind of request.
+    /// Classifies a reply to a stream. None if the reply belongs to another kind of request.
     fn kind(reply: &P::Reply) -> Option<StreamReply>;
 
-    /// If a reply is for several streams of its connection: their request ids, and the reply for
-    /// each of them.
+    /// Splits a reply that is for several streams of one connection into their request ids, and the
+    /// reply that each of them receives. None for any other reply.
     fn shared(reply: &P::Reply) -> Option<(&[u64], P::Reply)>;
 
-    /// Records that a node has accepted the stream. Returns a message for the caller the first time.
+    /// Records that a node has accepted the stream. Returns a message for the caller the first
+    /// time.
     fn accepted(&mut self) -> Option<Self::Message>;
 
-    /// Like [`accepted`](Self::accepted), for a node of 0.1.0, which confirms no stream and may
-    /// still refuse it.
+    /// Like [`on_accepted`](Self::on_accepted), for a node of 0.1.0, which confirms no stream and
+    /// may still reject it.
     fn presumed_accepted(&mut self) -> Option<Self::Message>;
 
-    /// Moves the position. Returns what is new for the caller, if anything is.
+    /// Advances the stream's position past `reply`. Returns a message if the reply has anything new
+    /// for the caller.
     fn receive(&mut self, reply: P::Reply) -> Option<Self::Message>;
 
-    /// Whether a node would have to send a part of the received changes again after a pause.
+    /// Whether the stream has received only part of a batch of changes. After a pause, a node would
+    /// have to send that part again.
     fn is_within_batch(&self) -> bool;
 
-    /// After this number of refusals in a row, the stream ends with the error. None if the error
-    /// is a problem of the node, and not of the stream.
+    /// The number of consecutive rejections after which the stream ends with `error`. None if the
+    /// error is a problem of the node, and not of the stream.
     fn refusals_max(&self, error: &RequestError<P::Error>) -> Option<u32>;
 
     /// The approximate size of a message in memory, in bytes.
     fn bytes(message: &Self::Message) -> usize;
 
-    /// The last message of a stream.
+    /// Builds the last message of a stream, which reports why the stream has ended.
     fn end(failure: Failure<P::Error>) -> Self::Message;
 
-    /// Whether [`end`](Stream::end) has made this message.
+    /// Whether `message` is a stream's last one, from [`end_message`](Stream::end_message).
     fn is_end(message: &Self::Message) -> bool;
 }
 
-/// What a reply of a stream means.
+/// The kind of a reply to a stream.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum StreamReply {
     /// The node has accepted the stream.

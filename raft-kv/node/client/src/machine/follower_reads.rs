@@ -1,8 +1,8 @@
-//! Sends linearizable reads to nodes that need not lead. See [`ReadFrom`].
+//! Follower reads: sends linearizable reads to nodes that need not be the leader. See [`ReadFrom`].
 //!
-//! A read gets one such attempt, and never waits for it to become possible. Whatever goes wrong,
-//! the read then goes to the leader. So no error of a follower is final: it may lag, have a shorter
-//! history, or not know a new right yet.
+//! A read gets one attempt on a follower, and only if that is possible at once. After any failure,
+//! the read goes to the leader. So no error of a follower is final: the follower may lag, have a
+//! shorter history, or not know a new permission yet.
 
 use raft_node_protocol::{Freshness, Protocol, Request};
 
@@ -13,7 +13,7 @@ use super::{Ask, Attempt, Extension, Machine, Purpose, ReadFrom, RequestKey, Tim
 const PAUSE_FACTOR: u32 = 5;
 
 impl<P: Protocol, X: Extension<P>> Machine<P, X> {
-    /// The first attempt of a new request, if that is for a follower.
+    /// Builds the first attempt of a new request, if the request is a read that goes to a follower.
     pub(super) fn follower_attempt(
         &mut self,
         now: Time,
@@ -38,7 +38,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
 
         let endpoint = self.endpoints.get_mut(index)?;
         let Some(connection) = endpoint.connection() else {
-            // For later reads.
+            // Connect now, so that later reads can use this endpoint.
             if now >= endpoint.connect_for_reads_at {
                 endpoint.connect_for_reads_at = now + self.config.pass_on_after;
                 self.connect(index);
@@ -64,7 +64,8 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
         Some((attempt, Request::App(request)))
     }
 
-    /// When to give up on a follower. The leader gets at least half of the time.
+    /// The time at which a follower read falls back to the leader, which gets at least half of the
+    /// remaining time.
     pub(super) fn pass_on_at(&self, now: Time, deadline: Time) -> Time {
         let half = deadline.saturating_sub(now) / 2;
         now + half.min(self.config.pass_on_after)
@@ -75,15 +76,15 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
         open.is_some_and(|open| matches!(open.ask, Ask::Read { stale: false, .. }))
     }
 
-    /// Sends a read to the leader, because a follower has not answered it in time.
+    /// Sends a read to the leader, because a follower has not served it in time.
     pub(super) fn pass_on_late_read(&mut self, now: Time, key: RequestKey, id: u64) {
         // The read may have gone to the leader already.
         let Some(&attempt) = self.attempts.get(&id).filter(|attempt| !attempt.to_leader) else {
             return;
         };
 
-        // A short time limit says nothing about the follower. Nor does a long read, if others are
-        // answered meanwhile.
+        // Pause the follower only if it was completely silent. A read with a short deadline says
+        // nothing about the follower, nor does a slow read while other reads are served.
         let timeout = self.config.pass_on_after;
         if let Some(endpoint) = self.endpoints.get_mut(attempt.endpoint)
             && endpoint.silent_since.is_some_and(|at| now >= at + timeout)

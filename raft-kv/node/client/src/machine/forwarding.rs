@@ -1,4 +1,5 @@
-//! Reaches a node through another node, and leaves a node that a load balancer has chosen badly.
+//! Connection forwarding: reaches a node through another node. Also drops the connection if a load
+//! balancer has chosen a partitioned node.
 //!
 //! A client may have a route to only one node, or to a load balancer. So when it needs the leader,
 //! or has a request for one endpoint, it also asks a node that it has reached to forward the
@@ -18,8 +19,8 @@ use super::{ConnectionId, Extension, Machine, Output, Time};
 const CUT_OFF_FACTOR: u32 = 2;
 
 impl<P: Protocol, X: Extension<P>> Machine<P, X> {
-    /// Reports that a connection was opened through the node of an [`Output::Forward`], before it is
-    /// [`connected`](Self::connected).
+    /// Reports that a connection was opened through the node of an [`Output::Forward`], before it
+    /// is [`connected`](Self::connected).
     pub fn set_forwarded(&mut self, connection: ConnectionId) {
         let index = self.endpoints.by_connection(connection);
         if let Some(endpoint) = index.and_then(|index| self.endpoints.get_mut(index)) {
@@ -36,8 +37,8 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
         }
     }
 
-    /// Connects to an endpoint unless it is connected, directly and through another endpoint.
-    /// `preferred` is an endpoint that is known to reach it.
+    /// Races a direct and a forwarded connection to an endpoint that is not connected. Does nothing
+    /// if no node can forward. `preferred` is a forwarder that is known to reach the endpoint.
     pub(super) fn connect_somehow(
         &mut self,
         index: EndpointIndex,
@@ -58,7 +59,8 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
         }
     }
 
-    /// Lets the requests for one endpoint use a node that the client has just reached.
+    /// Tries forwarding to each endpoint that has requests waiting for a connection, because the
+    /// client has just reached a node that may forward.
     pub(super) fn forward_waiting(&mut self) {
         for index in 0..self.endpoints.len() {
             let endpoint = self.endpoints.get(index);
@@ -79,8 +81,10 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
         preferred
             .into_iter()
             .chain(self.endpoints.iter())
-            .filter(|it| it.route == Route::Direct && it.protocol >= ProtocolVersion::V3)
-            .min_by_key(|it| it.connection().is_none())
+            .filter(|endpoint| {
+                endpoint.route == Route::Direct && endpoint.protocol >= ProtocolVersion::V3
+            })
+            .min_by_key(|endpoint| endpoint.connection().is_none())
     }
 
     /// Closes the connection to a node that has been cut off for a while, if its endpoint may be a
@@ -100,7 +104,9 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
             return;
         };
 
-        let is_member = members.iter().any(|it| it.address == endpoint.address);
+        let is_member = members
+            .iter()
+            .any(|member| member.address == endpoint.address);
         // A follower of 0.1.0 knows the leader, but cannot forward a connection to it.
         let is_dead_end = lacks_leader && endpoint.protocol < ProtocolVersion::V3;
         let is_useful = endpoint.proved_at == now && !is_dead_end;

@@ -14,60 +14,60 @@ pub struct RequestKey(pub(super) u64);
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct ConnectionId(pub(super) u64);
 
-/// A request to submit. `R` is the [`Read`] of an extension.
+/// A request that a caller submits to the machine. `R` is the [`Read`] of an extension.
 #[derive(Clone)]
 pub enum Ask<P: Protocol, R = Never> {
-    /// Apply a write once. The machine numbers it and repeats it as needed.
+    /// Apply a write once. The machine assigns its sequence number, and retries it as needed.
     Write(P::Operation),
     /// End the session of the machine, unless it has open requests.
     EndSession,
     /// Ask the leader to confirm that a majority still follows it.
     Confirm,
-    /// Read the state.
+    /// Read the replicated state from any suitable node.
     Read {
-        /// What to read.
+        /// The protocol's read request.
         read: R,
-        /// Whether any connected node may answer from its own state. The answer is never older than
-        /// what this machine has already received. Otherwise the read is linearizable, and
+        /// Whether any connected node may serve the read from its local state. The reply is never
+        /// older than earlier replies to this machine. Otherwise the read is linearizable, and
         /// [`Config::read_from`](super::Config::read_from) says which node is asked.
         stale: bool,
     },
-    /// Read the state of the node at an address, once. It may be old.
+    /// Read the local state of one node, without retries. The reply may be stale.
     ReadNode {
-        /// The address, which may be new to the machine.
+        /// The address of the node. The machine need not know it yet.
         address: String,
-        /// What to read.
+        /// The protocol's read request.
         read: R,
-        /// Whether the answer must not be older than what this machine has already received.
+        /// Whether the reply must be at least as new as earlier replies to this machine.
         has_seen: bool,
     },
-    /// Ask the node at an address for its status, once.
+    /// Ask the node at an address for its status, without retries.
     Status {
-        /// The address, which may be new to the machine.
+        /// The address of the node. The machine need not know it yet.
         address: String,
     },
-    /// Send an operator's request to the node at an address, once. The node should be the leader.
+    /// Send an admin request to one node, which should be the leader, without retries.
     Admin {
-        /// The address, which may be new to the machine.
+        /// The address of the node. The machine need not know it yet.
         address: String,
-        /// The request.
+        /// The admin request to send.
         admin: Admin,
     },
-    /// Fetch a chunk of a backup from the node at an address, once.
+    /// Fetch a chunk of a backup from one node, without retries.
     Backup {
-        /// The address, which may be new to the machine.
+        /// The address of the node. The machine need not know it yet.
         address: String,
         /// The id of the backup; 0 to start a new one.
         id: u64,
-        /// The offset of the chunk.
+        /// The offset of the chunk in the backup, in bytes.
         offset: u64,
-        /// Whether the node makes a new backup even if it does not lead.
+        /// Whether the node starts a new backup even if it is not the leader.
         here: bool,
     },
 }
 
 impl<P: Protocol, R: Read<P>> Ask<P, R> {
-    /// The address, if the request is for one node only.
+    /// The address of the target node, if the request is for one node only.
     pub(super) fn address(&self) -> Option<&str> {
         match self {
             Ask::ReadNode { address, .. }
@@ -78,7 +78,7 @@ impl<P: Protocol, R: Read<P>> Ask<P, R> {
         }
     }
 
-    /// Whether it is sent before all other requests that wait.
+    /// Whether the request is sent ahead of all other queued requests.
     pub(crate) fn is_urgent(&self) -> bool {
         matches!(self, Ask::Read { read, .. } if read.is_urgent())
     }
@@ -93,14 +93,14 @@ impl<P: Protocol, R: Read<P>> Ask<P, R> {
     }
 }
 
-/// The result of a request.
+/// The outcome of a request: a reply, certainly not applied, or unknown.
 #[derive(Clone, PartialEq, Eq)]
 pub enum End<P: Protocol> {
-    /// The request was answered. The reply may be that a condition is false.
+    /// A node has replied to the request. The reply may report a failed condition.
     Replied {
-        /// The state of the answering node.
+        /// The response header, with the state of the node that replied.
         header: Header,
-        /// The reply.
+        /// The reply to the command or read.
         reply: Reply<P>,
     },
     /// The request was not applied and never will be.
@@ -126,37 +126,37 @@ pub enum Output<P: Protocol, X: Extension<P> = ()> {
     /// that attempt succeeds soon. Use the first connection that opens. Report a failure only when
     /// both have failed.
     Forward {
-        /// The connection of an earlier [`Connect`](Output::Connect), which is not open yet.
+        /// The id from an earlier [`Connect`](Output::Connect), which is not open yet.
         connection: ConnectionId,
         /// The address of the node that is to forward it.
         via: String,
     },
     /// Close a connection, or stop opening it. Do not report anything more about it.
     Disconnect {
-        /// The connection.
+        /// The connection to close.
         connection: ConnectionId,
     },
     /// Send a request. Keep the order of the outputs.
     Send {
-        /// The connection.
+        /// The connection to send the request on.
         connection: ConnectionId,
         /// The request id for the frame, which the response repeats. It is unique in this machine.
         request_id: u64,
-        /// The request.
+        /// The request to encode and send.
         request: Request<P>,
     },
-    /// A request is complete.
+    /// Deliver the outcome of a completed request to its caller.
     Complete {
-        /// The request.
+        /// The key that [`Machine::submit`](super::Machine::submit) returned for the request.
         key: RequestKey,
-        /// Its result.
+        /// The outcome of the request.
         end: End<P>,
     },
-    /// A stream has received a message.
+    /// Deliver a message of a stream to the caller.
     Streamed {
-        /// The stream.
+        /// The stream that has received the message.
         key: StreamKey,
-        /// The message.
+        /// The message for the caller.
         message: Message<P, X>,
     },
 }

@@ -1,10 +1,11 @@
-//! Keeps a connection to the cluster open, even while the client has nothing to ask.
+//! Keeps a connection to the cluster open, even while the client has no requests.
 //!
 //! A node sends the addresses of all members when a connection opens, and again when the membership
 //! changes. A client that is always connected can therefore follow a cluster whose members move to
 //! new addresses, one after the other.
 //!
-//! Guards: the client uses the newest membership only, and stays with the first cluster it reached.
+//! As a safeguard, the client uses the newest membership only, and stays with the first cluster it
+//! reached.
 
 use raft_node_protocol::{Protocol, Reply, Response};
 
@@ -13,14 +14,15 @@ use super::endpoint::Endpoint;
 use super::{Config, ConnectionId, Extension, Machine, Time};
 use crate::failure::EndpointState;
 
-/// When to connect next if no request needs a connection.
+/// The schedule for opening connections while no request needs one.
 #[derive(Debug)]
 pub(super) struct Contact {
-    /// How long to wait between two attempts while no connection is open.
+    /// The backoff between attempts to connect while no connection is open.
     reconnect: Backoff,
-    /// How long to rely on the open connections.
+    /// The interval after which the client connects to another node, to refresh the addresses.
     refresh: Backoff,
-    /// None before the first connection: an unused client does not connect.
+    /// The time of the next attempt to connect. None before the first connection: an unused client
+    /// does not connect.
     next_at: Option<Time>,
 }
 
@@ -35,13 +37,13 @@ impl Contact {
 }
 
 impl<P: Protocol, X: Extension<P>> Machine<P, X> {
-    /// A connection has opened.
+    /// Resets the reconnect backoff and schedules the next refresh, after a connection has opened.
     pub(super) fn note_contact(&mut self, now: Time) {
         self.contact.reconnect.reset();
         self.contact.next_at = Some(now + self.contact.refresh.next(&mut self.rng));
     }
 
-    /// An open connection has ended. Plans a new one if it was the last.
+    /// Schedules a reconnect if the connection that has just ended was the last one.
     pub(super) fn note_lost_contact(&mut self, now: Time) {
         if !self.endpoints.any_up() {
             self.contact.next_at = Some(now + self.contact.reconnect.next(&mut self.rng));
@@ -59,8 +61,8 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
         }
 
         let wait = if self.endpoints.any_up() {
-            // The present node may be cut off or removed, and then it hears of no change. One more
-            // connection is enough; `close_idle` closes the older one.
+            // The connected node may be partitioned or removed, and then learns of no membership
+            // change. One more connection is enough; `close_idle_connections` closes the older one.
             if let Some(index) = self.endpoints.rotate_down() {
                 self.connect(index);
             }
@@ -82,7 +84,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
         open.all(|other| other == connection)
     }
 
-    /// A node has sent the addresses of the members.
+    /// Handles the unsolicited message in which a node sends the addresses of the members.
     pub(super) fn on_announcement(
         &mut self,
         now: Time,
@@ -97,8 +99,8 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
             self.disconnect(now, index, connection, EndpointState::OtherCluster);
         } else if let Ok(Reply::Addresses(members)) = &response.body {
             self.endpoints.set_members(members);
-            // A node also sends them when it learns of a leader. If a status request is open, its
-            // response follows this message, and so is new enough.
+            // A node also sends the addresses when it learns of a leader. If a status request is
+            // open, its response follows this message, and so is new enough.
             if self.is_seeking(now) {
                 self.probe(now, index);
             }

@@ -1,4 +1,4 @@
-//! Finds the leader and follows changes of it.
+//! Leader discovery and failover, and the opening and closing of connections.
 
 use raft_node_protocol::{LeaderHint, NodeStatus, Protocol, Request};
 
@@ -10,8 +10,8 @@ use super::{
 use crate::failure::{Cause, EndpointState};
 
 impl<P: Protocol, X: Extension<P>> Machine<P, X> {
-    /// Whether to ask the endpoints who leads. This is the case if a request waits, and the leader
-    /// is unknown or does not answer.
+    /// Whether the client must ask the endpoints who leads: a request is pending, and the leader is
+    /// unknown or does not respond.
     pub(super) fn is_seeking(&self, now: Time) -> bool {
         let waits = self.has_leader_bound_waiting() || self.in_flight > 0;
         let suspect = self.suspect_at().is_some_and(|at| now >= at);
@@ -21,7 +21,8 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
                 && !self.endpoints.any_up())
     }
 
-    /// When to ask the other endpoints as well, because the leader has not answered.
+    /// The time at which a silent leader becomes suspect, so that the other endpoints are asked
+    /// too.
     pub(super) fn suspect_at(&self) -> Option<Time> {
         let since = self.unanswered_since.filter(|_| self.in_flight > 0)?;
         Some(since + self.config.suspect_after)
@@ -58,7 +59,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
 
         endpoint.link = Link::Connecting(connection);
         endpoint.route = Route::Unknown;
-        // An earlier answer says more than that the client is connecting.
+        // Keep an earlier state, which is more informative than "connecting".
         if matches!(endpoint.state, EndpointState::NotAsked) {
             endpoint.state = EndpointState::Connecting;
         }
@@ -129,7 +130,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
             connection,
             purpose: Purpose::Request(key),
             bytes: 0,
-            // Even if this node leads, because no other node may get this request.
+            // False even if this node leads, because the request must not move to a new leader.
             to_leader: false,
         };
         self.start(now, attempt, request);
@@ -143,7 +144,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
         connection: ConnectionId,
         status: &NodeStatus,
     ) {
-        // This node accepts the user.
+        // A status reply shows that the node accepts this user.
         self.denials = 0;
 
         let leads = status.is_leader();
@@ -156,8 +157,8 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
             endpoint.state = status.into();
         }
 
-        // A term has only one leader, but a node may be known under several addresses. The present
-        // connection to it stays, because all requests on it would have to be sent again.
+        // A term has only one leader, but a node may be known under several addresses. Keep the
+        // current connection to the leader, or all requests on it would have to be sent again.
         let is_known = self.leader.is_some_and(|leader| leader.term == status.term);
         // A former leader may not know yet that it was replaced.
         if leads && status.term >= self.leader_term && !is_known {
@@ -200,7 +201,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
         }
     }
 
-    /// Sets the new leader. The unanswered requests to the previous one are sent again, with the
+    /// Sets the new leader. The requests in flight to the previous leader are sent again, with the
     /// same sequence numbers.
     fn set_leader(&mut self, leader: Leader) {
         let stranded: Vec<u64> = self
@@ -214,7 +215,8 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
         }
 
         self.leader = Some(leader);
-        // Kept when the leader is lost, so that no older one is followed afterwards.
+        // The term is kept when the leader is lost, so that the client never follows an older
+        // leader.
         self.leader_term = leader.term;
         self.unanswered_since = None;
     }
@@ -226,13 +228,13 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
         }
     }
 
-    /// The leader does its work. The next search for a leader starts without a delay.
+    /// Resets the backoff of leader discovery, because the leader has served a request.
     pub(super) fn note_progress(&mut self) {
         self.next_round_at = Time::ZERO;
         self.seek_backoff.reset();
     }
 
-    /// Closes a connection.
+    /// Closes a connection, and retries or fails the requests in flight on it.
     pub(super) fn disconnect(
         &mut self,
         now: Time,
@@ -244,7 +246,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
         self.drop_connection(now, index, connection, state);
     }
 
-    /// Removes a connection, and handles all requests in flight on it.
+    /// Forgets a closed connection, and retries or fails the requests in flight on it.
     pub(super) fn drop_connection(
         &mut self,
         now: Time,
@@ -294,14 +296,14 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
             self.endpoints.presume_member(index);
         }
         self.endpoints.remove_unused(index);
-        // If the connection was never open, `stay_in_contact` has planned the next attempt.
+        // If the connection was never open, `keep_connected` has scheduled the next attempt.
         if was_up {
             self.note_lost_contact(now);
         }
     }
 
-    /// Handles an attempt that will not be answered. Returns the request if it is for one endpoint
-    /// only. Others are sent again.
+    /// Handles an attempt that will get no response. Returns its request if that is for one
+    /// endpoint only. Other requests are queued again.
     fn lose_attempt(&mut self, id: u64) -> Option<RequestKey> {
         let attempt = self.drop_attempt(id)?;
         match attempt.purpose {
@@ -317,7 +319,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
             }
             Purpose::Request(key) => {
                 if self.is_for_one_endpoint(key) {
-                    // An operator's request may have been applied.
+                    // An admin request may have been applied.
                     self.note_maybe_applied(key, true);
                     return Some(key);
                 }
@@ -336,7 +338,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
             .leader
             .is_some_and(|leader| leader.connection == connection);
         let busy = endpoint.in_flight > 0 || !endpoint.waiting.is_empty();
-        // While the client seeks the leader, every connection can help.
+        // During leader discovery, every connection can help.
         !leads && !busy && !self.is_seeking(now) && !self.is_only_contact(connection)
     }
 

@@ -1,28 +1,28 @@
-//! The request machine. It decides which request is sent to which node, when it is repeated, and
-//! how it ends.
+//! The request machine, the client's sans-I/O core. It decides which request is sent to which node,
+//! when it is retried, and what its outcome is.
 //!
 //! The machine has no sockets, clock or randomness. The I/O layer calls an input
 //! ([`submit`](Machine::submit), [`open_stream`](Machine::open_stream),
-//! [`close_stream`](Machine::close_stream), [`taken`](Machine::taken),
+//! [`close_stream`](Machine::close_stream), [`report_consumed`](Machine::report_consumed),
 //! [`connected`](Machine::connected), [`not_connected`](Machine::not_connected),
-//! [`disconnected`](Machine::disconnected), [`received`](Machine::received) or
+//! [`disconnected`](Machine::disconnected), [`on_response`](Machine::on_response) or
 //! [`tick`](Machine::tick)), then carries out all outputs from
 //! [`next_output`](Machine::next_output). It must call `tick` at
 //! [`next_deadline`](Machine::next_deadline) at the latest.
 //!
 //! - Every request ends exactly once, at its deadline at the latest.
-//! - While the leader is unknown, requests wait and the machine asks all endpoints for it, at
-//!   increasing intervals. It also asks a node at once when that signals a new leader. It never
-//!   tries writes on nodes that do not lead.
+//! - While the leader is unknown, requests wait and the machine asks all endpoints who leads, with
+//!   backoff. It also asks a node at once when that node signals a new leader. It never tries
+//!   writes on nodes that do not lead.
 //! - A node that the client cannot reach is reached through another node, which forwards the
 //!   connection.
 //! - A linearizable read may go to a follower first. After any failure, it goes to the leader.
 //! - Writes have sequence numbers within a session, so that retries are applied once. A write ends
 //!   as "not applied" only if no attempt can ever be applied.
 //! - A stream continues on any connected endpoint, without gaps or repetitions, until it is ended.
-//!   The number of bytes that the caller has not [taken](Machine::taken) is limited.
-//! - If the leader does not answer for some time, the machine also asks the other endpoints. A
-//!   leader of a later term receives all unanswered requests.
+//!   The number of bytes that the caller has not [consumed](Machine::report_consumed) is limited.
+//! - If the leader does not respond for some time, the machine also asks the other endpoints. A
+//!   leader of a later term receives all requests that have no response yet.
 //! - After the first request, one connection stays open. The nodes send the addresses of the
 //!   members on it, so the client can follow members that move to new addresses.
 
@@ -60,35 +60,39 @@ pub use self::streams::StreamKey;
 use self::streams::Streams;
 use super::failure::{Cause, EndpointReport, EndpointState, Failure};
 
-/// The time since an arbitrary moment, which is the same for all inputs. It must not decrease.
+/// The machine's monotonic clock: the time since an arbitrary epoch, which all inputs share.
 pub type Time = Duration;
 
-/// The request machine. See the [module](self).
+/// The client's sans-I/O core, which routes and retries requests. See the [module](self).
 pub struct Machine<P: Protocol, X: Extension<P> = ()> {
     config: Config,
     /// The time of the last input. Deadlines after it are still pending.
     now: Time,
     rng: Rng,
     endpoints: Endpoints<P::Error>,
+    /// The id of the first cluster that responded; zeros until then.
     cluster: [u8; 16],
     /// Whether any node has ever accepted a connection.
     was_connected: bool,
-    /// Since when no node of this cluster has answered, but nodes of others have.
+    /// Since when only nodes of other clusters have responded.
     only_others_since: Option<Time>,
     /// Since when no node has accepted a connection, and at least one has rejected the credentials.
     unidentified_since: Option<Time>,
     requests: BTreeMap<RequestKey, Open<P, X::Read>>,
-    /// The next time to check each request. There is one entry for each.
+    /// The next timeout of each open request. Each request has exactly one entry.
     timers: BTreeSet<(Time, RequestKey)>,
-    /// Writes without a sequence number.
+    /// Queued writes that have no sequence number yet.
     fresh_writes: BTreeSet<RequestKey>,
     /// Writes to send again with their sequence numbers.
     retried_writes: BTreeSet<RequestKey>,
-    /// Reads that must not be late.
+    /// Queued time-critical reads, which are sent first.
     urgent_reads: BTreeSet<RequestKey>,
     reads: BTreeSet<RequestKey>,
     stale_reads: BTreeSet<RequestKey>,
+    /// The attempts in flight, by request id.
     attempts: BTreeMap<u64, Attempt>,
+    /// The last id that was allocated. Requests, attempts, streams and connections share one
+    /// counter.
     last_id: u64,
     session: Session,
     leader: Option<Leader>,
@@ -97,13 +101,13 @@ pub struct Machine<P: Protocol, X: Extension<P> = ()> {
     /// The number of requests in flight to a leader.
     in_flight: usize,
     in_flight_bytes: usize,
-    /// Since when the leader has not answered, though it has received requests. These may have
-    /// expired meanwhile.
+    /// Since when the leader has not responded, although it was sent requests. Those requests may
+    /// have expired meanwhile.
     unanswered_since: Option<Time>,
-    /// How often nodes have denied this user access since one last returned its status.
+    /// The number of probes that access control has denied since a node last returned its status.
     denials: usize,
     seek_backoff: Backoff,
-    /// The earliest time to ask all endpoints who leads.
+    /// The earliest time for the next discovery round, which asks all endpoints who leads.
     next_round_at: Time,
     busy_backoff: Backoff,
     /// The earliest time to send a request to the leader.
@@ -111,12 +115,14 @@ pub struct Machine<P: Protocol, X: Extension<P> = ()> {
     stale_backoff: Backoff,
     /// The earliest time to send a stale read.
     stale_hold_until: Time,
+    /// The highest applied index in any reply so far. Stale reads must not return an older state.
     applied_max: u64,
     contact: Contact,
     streams: Streams<X::Stream>,
     outputs: VecDeque<Output<P, X>>,
 }
 
+/// The node that the client believes to be the leader.
 #[derive(Clone, Copy, Debug)]
 struct Leader {
     endpoint: EndpointIndex,
@@ -124,7 +130,7 @@ struct Leader {
     term: u64,
 }
 
-/// An open request.
+/// A request that was submitted and has no outcome yet.
 struct Open<P: Protocol, R> {
     ask: Ask<P, R>,
     bytes: usize,
@@ -133,16 +139,17 @@ struct Open<P: Protocol, R> {
     /// Whether an earlier attempt may have been applied, or may still be.
     maybe_applied: bool,
     number: Option<Number>,
+    /// The request id of the attempt in flight, if there is one.
     attempt: Option<u64>,
     /// How long the next attempt of a stale read may take before another node is asked.
     stale_retry_after: Duration,
-    /// How often a read has waited because a node was busy.
+    /// How often a read has been retried because a node was busy.
     busy_waits: u8,
 }
 
 impl<P: Protocol, R> std::fmt::Debug for Open<P, R> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Open")
+        f.debug_struct("OpenRequest")
             .field("bytes", &self.bytes)
             .field("deadline", &self.deadline)
             .field("maybe_applied", &self.maybe_applied)
@@ -152,6 +159,7 @@ impl<P: Protocol, R> std::fmt::Debug for Open<P, R> {
     }
 }
 
+/// Why an attempt was sent, which decides how its response is handled.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Purpose {
     Request(RequestKey),
@@ -162,20 +170,20 @@ enum Purpose {
     CloseStream,
 }
 
-/// A request that was sent and is not answered.
+/// One transmission of a request to a node, which has no response yet.
 #[derive(Clone, Copy, Debug)]
 struct Attempt {
     endpoint: EndpointIndex,
     connection: ConnectionId,
     purpose: Purpose,
     bytes: usize,
-    /// Whether it was sent to this node because the node leads.
+    /// Whether the attempt was sent to its node because that node is the leader.
     to_leader: bool,
 }
 
 impl<P: Protocol, X: Extension<P>> Machine<P, X> {
     /// Creates a machine that knows these endpoints. They may be any part of the cluster. `seed`
-    /// determines random waiting times.
+    /// determines the backoff jitter.
     pub fn new(mut config: Config, endpoints: impl IntoIterator<Item = String>, seed: u64) -> Self {
         config.limit_times();
 
@@ -183,7 +191,6 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
             now: Time::ZERO,
             rng: Rng::with_seed(seed),
             endpoints: Endpoints::new(endpoints),
-            // Unknown until the first node answers.
             cluster: [0; 16],
             was_connected: false,
             only_others_since: None,
@@ -218,8 +225,8 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
         }
     }
 
-    /// The request that an attempt belongs to. None if it is answered, or if the machine itself has
-    /// sent it.
+    /// The request that an attempt belongs to. None if the attempt has ended, or is one of the
+    /// machine's own, such as a probe.
     pub fn request_of(&self, request_id: u64) -> Option<RequestKey> {
         match self.attempts.get(&request_id)?.purpose {
             Purpose::Request(key) => Some(key),
@@ -241,7 +248,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
             return key;
         }
 
-        // No expired request is sent.
+        // A request that has already expired must not be sent.
         let to_follower = if now < deadline {
             self.follower_attempt(now, key, &ask)
         } else {
@@ -267,8 +274,8 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
         };
 
         match &open.ask {
-            // Either there is no session, or it still has open writes. In the second case, it is
-            // left to expire.
+            // Either there is no session to end, or it still has open writes. In the second case,
+            // the session is left to expire.
             Ask::EndSession if !self.session_is_idle() => {
                 self.requests.insert(key, open);
                 let reply = Reply::Session(SessionReply::Ended);
@@ -292,7 +299,9 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
             Ask::Write(_) | Ask::EndSession | Ask::Read { .. } | Ask::Confirm => {
                 self.requests.insert(key, open);
                 match to_follower {
-                    Some((attempt, request)) => _ = self.start(now, attempt, request),
+                    Some((attempt, request)) => {
+                        self.start(now, attempt, request);
+                    }
                     None => self.enqueue(key),
                 }
             }
@@ -309,7 +318,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
             return;
         };
 
-        // Also if the cluster is another one, because the settings of TLS were right.
+        // A connection to another cluster counts too, because it shows that the TLS settings work.
         self.was_connected = true;
         self.unidentified_since = None;
         if self.is_foreign(cluster) {
@@ -324,8 +333,9 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
             if endpoint.route != Route::Forwarded {
                 endpoint.route = Route::Direct;
             }
-            // Until it answers the first request. But behind a load balancer, the client connects
-            // again and again while there is no leader, and that is the better report.
+            // The node counts as silent until its first response. But "knows no leader" is the
+            // better report, and is kept: behind a load balancer, the client reconnects repeatedly
+            // while there is no leader.
             if !endpoint.state.lacks_leader() {
                 endpoint.state = EndpointState::Silent;
             }
@@ -355,7 +365,8 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
         }
     }
 
-    /// The failure of a caller who has stopped waiting for the cluster.
+    /// Builds a [`Cause::Deadline`] failure with the state of all endpoints, for a caller that has
+    /// stopped waiting.
     pub fn timed_out(&self) -> Failure<P::Error> {
         Failure {
             cause: Cause::Deadline,
@@ -399,7 +410,10 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
             }),
         };
 
-        let purpose = self.attempts.get(&request_id).map(|a| a.purpose);
+        let purpose = self
+            .attempts
+            .get(&request_id)
+            .map(|attempt| attempt.purpose);
         // Streams have queues of their own.
         if let Some(purpose @ (Purpose::Stream(_) | Purpose::CloseStream)) = purpose {
             self.stream_not_sent(now, request_id, purpose, refused);
@@ -414,7 +428,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
         if let Purpose::Request(key) = attempt.purpose {
             match refused {
                 Some(error) => self.fail(key, Cause::Refused(error)),
-                // A queue that is full would refuse it again at once.
+                // A retry would find the connection's queue still full.
                 None if self.is_for_one_endpoint(key) => {
                     let state = EndpointState::Lost("the request was not sent".to_owned());
                     self.fail(key, Cause::Endpoint(state));
@@ -429,11 +443,11 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
         self.advance(now);
     }
 
-    /// Reports the time.
+    /// Advances the machine's clock, and handles all timeouts that are due.
     pub fn tick(&mut self, now: Time) {
         self.advance(now);
-        // A request that was just sent makes a silent leader suspect again. The caller must not
-        // need a second tick at the same time for that.
+        // A request that was just sent can make a silent leader suspect again. Start the discovery
+        // round now, so that the caller needs no second tick at the same time.
         self.run_round_if_due(now);
     }
 
@@ -456,7 +470,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
             consider(at);
         }
 
-        // Only times in the future count. After `hold_until`, the requests wait for something else,
+        // Only times in the future count. After the backoff, the requests wait for something else,
         // and a deadline in the past would wake the I/O layer without end.
         if self.leader.is_some() && self.has_leader_bound_waiting() && self.hold_until > now {
             consider(self.hold_until);
@@ -486,7 +500,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
         self.requests.len()
     }
 
-    /// All known endpoints with their last answers.
+    /// All known endpoints, each with its last known state.
     pub fn endpoints(&self) -> Vec<EndpointReport<P::Error>> {
         self.endpoints.report()
     }
@@ -512,10 +526,11 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
         }
     }
 
-    /// Does everything that may be due after an input.
+    /// Does the work that is due after an input: timeouts, leader discovery, sending, and
+    /// connection upkeep.
     fn advance(&mut self, now: Time) {
         self.now = now;
-        // First, so that no expired request is sent.
+        // Expire requests first, so that no expired request is sent.
         self.expire(now);
 
         self.run_round_if_due(now);
@@ -523,7 +538,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
         self.flush(now);
         self.flush_streams(now);
 
-        // After the requests were sent, because those keep a connection in use.
+        // Close idle connections only after sending, because a request keeps its connection in use.
         self.close_idle(now);
         self.stay_in_contact(now);
     }
@@ -561,7 +576,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
     fn deadline_cause(&self, key: RequestKey) -> Cause<P::Error> {
         let open = self.requests.get(&key);
         match open.and_then(|open| open.ask.address()) {
-            // The state of this endpoint says more than that the time has passed.
+            // The state of the request's endpoint is more informative than "deadline passed".
             Some(address) => {
                 let endpoint = self
                     .endpoints
@@ -613,14 +628,14 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
             Ask::Read { stale: true, .. } => self.stale_reads.insert(key),
             Ask::Read { read, .. } if read.is_urgent() => self.urgent_reads.insert(key),
             Ask::Read { .. } | Ask::Confirm => self.reads.insert(key),
-            // `ask_endpoint` sends these.
+            // `send_to_endpoint` sends the requests for one endpoint, so they have no queue.
             Ask::ReadNode { .. } | Ask::Status { .. } | Ask::Admin { .. } | Ask::Backup { .. } => {
                 false
             }
         };
     }
 
-    /// Ends a request without a reply.
+    /// Ends a request with a failure. The outcome is unknown if an attempt may have been applied.
     fn fail(&mut self, key: RequestKey, cause: Cause<P::Error>) {
         let Some(open) = self.requests.get(&key) else {
             return;
@@ -659,7 +674,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
             queue.remove(&key);
         }
 
-        // The cluster may then forget the reply.
+        // Release the sequence number, so that the cluster may discard the cached reply.
         if let (Some(number), Session::Open(session)) = (open.number, &mut self.session) {
             session.finish(number);
         }

@@ -9,7 +9,7 @@ use super::session::{OpenSession, Session};
 use super::{Ask, Attempt, ConnectionId, End, Extension, Machine, Purpose, RequestKey, Time};
 use crate::failure::{Cause, EndpointState};
 
-/// After this number of refusals by each node, the user is really unknown.
+/// The number of denied probes per connected node after which the denial counts as final.
 const DENIALS_MAX: usize = 3;
 
 impl<P: Protocol, X: Extension<P>> Machine<P, X> {
@@ -25,7 +25,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
             return self.on_announcement(now, connection, &response);
         }
 
-        // Also a late response shows that the node works.
+        // Even a late response shows that the node works.
         let index = self.endpoints.by_connection(connection);
         if let Some(endpoint) = index.and_then(|index| self.endpoints.get_mut(index)) {
             endpoint.silent_since = None;
@@ -38,7 +38,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
         let Some(&attempt) = self.attempts.get(&request_id) else {
             return;
         };
-        // A faulty node must not answer a request that was sent to another one.
+        // A faulty node must not respond to a request that was sent to another one.
         if attempt.connection != connection {
             return;
         }
@@ -46,7 +46,8 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
         if let Some(endpoint) = self.endpoints.get_mut(attempt.endpoint) {
             endpoint.used_at = now;
         }
-        // Checked for each response, because the node may have joined its cluster only now.
+        // Check the cluster id of each response, because the node may have joined its cluster only
+        // now.
         if self.is_foreign(response.header.cluster) {
             let state = EndpointState::OtherCluster;
             self.disconnect(now, attempt.endpoint, connection, state);
@@ -61,7 +62,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
 
         self.drop_attempt(request_id);
         if attempt.to_leader {
-            // The leader works, so the time for the other requests begins again.
+            // The leader is alive, so restart its silence timer for the remaining requests.
             self.unanswered_since = (self.in_flight > 0).then_some(now);
         }
 
@@ -128,7 +129,8 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
             }
             (Ask::Read { read, stale }, Reply::App(reply)) if read.accepts(&reply) => {
                 if *stale {
-                    // Any node may have answered, so this says nothing about the leader.
+                    // Any node may have served a stale read, so the reply says nothing about the
+                    // leader.
                     self.stale_backoff.reset();
                 } else if attempt.to_leader {
                     self.note_leader_answer();
@@ -146,7 +148,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
             (Ask::Admin { .. }, reply @ Reply::Admin(_))
             | (Ask::Backup { .. }, reply @ Reply::Backup(_)) => self.answer(key, header, reply),
             (Ask::Status { .. }, Reply::Status(status)) => {
-                // The answer also shows who leads.
+                // The status also shows who leads.
                 self.on_status(now, attempt.endpoint, attempt.connection, &status);
                 self.leave_if_cut_off(now, attempt.endpoint, &status.members);
                 self.complete(
@@ -186,7 +188,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
                 self.fail(key, Cause::Forgotten);
             }
             Reply::Session(SessionReply::TooManyOutstanding) => {
-                // Wait until earlier writes are answered.
+                // Back off until earlier writes have their replies.
                 self.hold(now);
                 self.renumber(key);
             }
@@ -215,7 +217,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
         let number = open.number;
         let maybe_applied = open.maybe_applied;
 
-        // Another write may have noticed this first, and then a new session may be open.
+        // Another write may have noticed the expiry first, and then a new session may be open.
         if let (Session::Open(session), Some(number)) = (&self.session, number)
             && session.id() == number.session
         {
@@ -234,7 +236,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
         }
     }
 
-    /// Handles a sequence number that the cluster has refused permanently. No attempt with this
+    /// Handles a sequence number that the cluster has rejected permanently. No attempt with this
     /// number was applied or will be, so the request can get a new number.
     fn renumber(&mut self, key: RequestKey) {
         let Some(open) = self.requests.get_mut(&key) else {
@@ -258,8 +260,9 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
         self.busy_backoff.reset();
     }
 
+    /// Delays all requests to the leader by the next backoff interval.
     pub(super) fn hold(&mut self, now: Time) {
-        // Many responses of the same kind arrive together. They cause one wait, not many.
+        // Many "busy" responses arrive together, and must cause only one backoff.
         if now >= self.hold_until {
             self.hold_until = now + self.busy_backoff.next(&mut self.rng);
         }
@@ -283,8 +286,9 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
         }
     }
 
-    /// Ends all requests for the leader if no connected node wants to say who leads. Asks each of
-    /// them several times, because a follower may not know a new token or user yet.
+    /// Counts a probe that access control has denied. Fails the requests that are queued for the
+    /// leader once every connected node denies this user. Each node is asked several times, because
+    /// a follower may not know a new token or user yet.
     fn on_denial(&mut self, error: &RequestError<P::Error>) {
         self.denials += 1;
         let connected = self.endpoints.iter().filter(|e| e.connection().is_some());
@@ -296,14 +300,14 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
             return;
         }
 
-        // The leader itself answers the requests that were already sent.
-        let waiting = [
+        // The leader itself responds to the requests that were already sent.
+        let queues = [
             &self.fresh_writes,
             &self.retried_writes,
             &self.urgent_reads,
             &self.reads,
         ];
-        let waiting: Vec<RequestKey> = waiting.into_iter().flatten().copied().collect();
+        let waiting: Vec<RequestKey> = queues.into_iter().flatten().copied().collect();
         for key in waiting {
             self.fail(key, Cause::Refused(error.clone()));
         }
@@ -340,7 +344,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
         }
 
         match error {
-            // A follower may not know a new token or right yet.
+            // A follower may not know a new token or permission yet.
             error if error.is_denial() && !attempt.to_leader => {
                 if let Some(key) = key {
                     self.ask_leader_instead(key);
@@ -360,14 +364,15 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
                 self.unset_leader(attempt.endpoint);
                 self.retry(key, true);
             }
-            // Both are temporary. A leader with a full disk transfers its leadership if it can.
+            // Both errors are temporary. A leader with a full disk transfers its leadership if it
+            // can.
             RequestError::Busy | RequestError::DiskFull => {
                 if attempt.to_leader {
                     self.hold(now);
                 }
                 self.retry(key, false);
             }
-            // All other errors refuse the request itself, or its user.
+            // All other errors reject the request itself, or its user.
             error => match key {
                 Some(key) => self.fail(key, Cause::Refused(error)),
                 // The user may not open a session, so it may not write.
@@ -388,8 +393,8 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
         open.is_some_and(|open| matches!(open.ask, Ask::Read { .. }))
     }
 
-    /// Repeats a read after a wait. Other requests go on, because a node without memory for a large
-    /// reply still has some for small ones.
+    /// Retries a read after a backoff of its own. Other requests continue, because a node without
+    /// memory for a large reply still has some for small ones.
     fn delay_read(&mut self, now: Time, key: RequestKey) {
         let open = self.requests.get_mut(&key).expect("the read is open");
         let wait = self.busy_backoff.after(open.busy_waits, &mut self.rng);
@@ -398,7 +403,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
         self.set_timer(key, now + wait);
     }
 
-    /// Sends a stale read to the leader, after another node has refused it.
+    /// Sends a stale read to the leader, after another node has rejected it.
     fn ask_leader_instead(&mut self, key: RequestKey) {
         if let Some(open) = self.requests.get_mut(&key)
             && let Ask::Read { stale, .. } = &mut open.ask

@@ -7,7 +7,7 @@ use super::session::{Number, Session};
 use super::{Ask, Attempt, Extension, Leader, Machine, Output, Purpose, RequestKey, Time};
 
 impl<P: Protocol, X: Extension<P>> Machine<P, X> {
-    /// Sends all requests that may be sent now.
+    /// Sends the queued requests that backoff and the in-flight limits allow.
     pub(super) fn flush(&mut self, now: Time) {
         self.flush_stale(now);
 
@@ -16,7 +16,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
             // Only writes need a session. Reads do not wait for it.
             if matches!(self.session, Session::None) && !self.fresh_writes.is_empty() {
                 self.register(now, leader);
-                // That request counts too, so there may be no room left.
+                // The registration is in flight too, so check the capacity again.
                 continue;
             }
 
@@ -66,7 +66,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
     }
 
     fn register(&mut self, now: Time, leader: Leader) {
-        // Set first, so that `flush` does not register twice.
+        // Set the state first, so that `send_queued_requests` does not register twice.
         self.session = Session::Registering;
 
         let Leader {
@@ -106,8 +106,9 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
                     // A repeated write keeps its number. So the cluster recognizes it.
                     (Some(number), _) => number,
                     (None, Session::Open(session)) => *open.number.insert(session.assign()),
-                    // Cannot happen: `next_sendable` returns no new write without a session.
-                    (None, Session::None | Session::Registering) => return,
+                    (None, Session::None | Session::Registering) => {
+                        unreachable!("`next_sendable` returns no new write without a session")
+                    }
                 };
                 Request::Write(self.command(number, operation))
             }
@@ -116,7 +117,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
                 stale: false,
                 min_applied: 0,
             },
-            // `ask_endpoint` sends these.
+            // `send_to_endpoint` sends the requests for one endpoint.
             Ask::ReadNode { .. } | Ask::Status { .. } | Ask::Admin { .. } | Ask::Backup { .. } => {
                 return;
             }
@@ -164,7 +165,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
         while now >= self.stale_hold_until
             && let Some(&key) = self.stale_reads.first()
         {
-            // In turn, so that all connected nodes share the load.
+            // Use round-robin, so that all connected nodes share the load.
             let Some(index) = self.endpoints.rotate() else {
                 return;
             };
@@ -199,7 +200,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
         }
     }
 
-    /// The request for a read from the state of any node, whether it leads or not. None if it is no
+    /// Builds the request for a stale read, which any node may serve. None if `submission` is not a
     /// read.
     pub(super) fn stale_request(&self, ask: &Ask<P, X::Read>) -> Option<Request<P>> {
         let (Ask::Read { read, .. } | Ask::ReadNode { read, .. }) = ask else {
@@ -210,14 +211,14 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
             Ask::ReadNode {
                 has_seen: false, ..
             } => 0,
-            // This keeps the answer from being older than an earlier one.
+            // Monotonic reads: the reply must not be older than an earlier one.
             _ => self.applied_max,
         };
         Some(Request::App(read.request(Freshness::Stale, min_applied)))
     }
 
-    /// Sends a stale read to another node, because the answer takes long. If no other node is
-    /// connected, waits on and connects to the others.
+    /// Retries a slow stale read on another node. If no other node is connected, keeps waiting and
+    /// connects to the others.
     pub(super) fn move_stale_read(&mut self, now: Time, key: RequestKey, id: u64) {
         let Some(attempt) = self.attempts.get(&id) else {
             return;
@@ -232,17 +233,17 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
 
         self.drop_attempt(id);
         if let Some(open) = self.requests.get_mut(&key) {
-            // If the answer is large or the network slow, each node needs this long.
+            // Double the timeout, because a large reply or a slow network delays every node.
             open.stale_retry_after *= 2;
         }
         self.requeue(key, false);
     }
 
-    /// Sends a request. Returns its id.
+    /// Sends a request, and records the attempt as in flight. Returns its request id.
     pub(super) fn start(&mut self, now: Time, attempt: Attempt, request: Request<P>) -> u64 {
         let request_id = self.fresh_id();
         if attempt.to_leader {
-            // Keeps the time of the first request since the last answer.
+            // Keep the time of the first request since the leader's last response.
             self.unanswered_since.get_or_insert(now);
             self.in_flight += 1;
             self.in_flight_bytes += attempt.bytes;
@@ -250,7 +251,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
 
         if let Some(endpoint) = self.endpoints.get_mut(attempt.endpoint) {
             endpoint.used_at = now;
-            // An unanswered status request must not keep a connection open.
+            // A pending probe must not keep a connection open.
             if attempt.purpose != Purpose::Probe {
                 endpoint.in_flight += 1;
             }
@@ -270,7 +271,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
         request_id
     }
 
-    /// Removes an attempt that is answered or given up.
+    /// Removes an attempt that has a response or was abandoned, and updates the in-flight counts.
     pub(super) fn drop_attempt(&mut self, id: u64) -> Option<Attempt> {
         let attempt = self.attempts.remove(&id)?;
         if attempt.to_leader {

@@ -1,26 +1,27 @@
-//! Sequence numbers, which ensure that a write is applied once (thesis §6.3).
+//! The client's session and its sequence numbers, which ensure that a write is applied once (thesis
+//! §6.3).
 //!
 //! A write gets a number when it is first sent, and keeps it for all retries. Each write also
-//! carries the lowest number that is not answered yet. The cluster can discard all replies below
-//! it. A write that was given up can no longer be applied once a later one has been.
+//! carries the lowest number that has no reply yet. The cluster can discard all replies below it. A
+//! write that was given up can no longer be applied once a later one has been.
 
 use std::collections::BTreeSet;
 
 use raft_node_protocol::SessionId;
 
-/// The number of a write in a session.
+/// The session and sequence number that identify a write across retries.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct Number {
     pub(super) session: SessionId,
     pub(super) sequence: u64,
 }
 
-/// The state of the session.
+/// The state of the client's session.
 #[derive(Debug)]
 pub(super) enum Session {
     /// There is no session.
     None,
-    /// The registration was sent.
+    /// The request to register a session is in flight.
     Registering,
     /// The session is open.
     Open(OpenSession),
@@ -35,7 +36,8 @@ pub(super) struct OpenSession {
 }
 
 impl OpenSession {
-    /// `window` is the largest distance between the newest number and the oldest unanswered one.
+    /// Creates the state of a newly registered session. `window` is the largest distance between
+    /// the newest sequence number and the oldest outstanding one.
     pub(super) fn new(id: SessionId, window: u64) -> OpenSession {
         OpenSession {
             id,
@@ -57,14 +59,14 @@ impl OpenSession {
         self.outstanding.is_empty()
     }
 
-    /// Whether another write may get a number. This depends on the distance and not on the count of
-    /// unanswered writes, because the cluster keeps all replies from the first unanswered number
-    /// on.
+    /// Whether the window allows another sequence number. The distance counts, and not the number
+    /// of outstanding writes, because the cluster keeps all replies from the first outstanding
+    /// number on.
     pub(super) fn has_capacity(&self) -> bool {
         self.next - self.first_outstanding() < self.window
     }
 
-    /// Returns the number for a new write.
+    /// Allocates the sequence number for a new write.
     pub(super) fn assign(&mut self) -> Number {
         let sequence = self.next;
         self.next += 1;
@@ -75,7 +77,7 @@ impl OpenSession {
         }
     }
 
-    /// Records that a write was answered or given up.
+    /// Releases the sequence number of a write that has its reply or was abandoned.
     pub(super) fn finish(&mut self, number: Number) {
         // A late response may belong to an earlier session.
         if number.session == self.id {

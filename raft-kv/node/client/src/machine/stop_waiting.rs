@@ -1,4 +1,5 @@
-//! Decides when it is no use to wait for the cluster, and then ends everything that waits.
+//! Detects permanent failures, such as rejected credentials or a replaced cluster, and then ends
+//! all pending requests and streams.
 
 use std::time::Duration;
 
@@ -7,20 +8,21 @@ use raft_node_protocol::{Protocol, RequestError};
 use super::{Extension, Machine, RequestKey, Time};
 use crate::failure::{Cause, EndpointState};
 
-/// If only nodes of another cluster answer for this time, the client's cluster was replaced. During
-/// a shorter outage, another cluster may just use one of its former addresses.
+/// The client's cluster counts as replaced if only nodes of another cluster respond for this time.
+/// During a shorter outage, another cluster may just use one of its former addresses.
 const REPLACED_AFTER: Duration = Duration::from_secs(5);
 
-/// If the nodes reject a token for this time, it is not valid. Before that, it may only be so new
-/// that the followers do not know it.
+/// A token counts as invalid if the nodes reject it for this time. Before that, it may only be so
+/// new that the followers do not know it.
 const INVALID_AFTER: Duration = Duration::from_secs(1);
 
-/// Like [`INVALID_AFTER`], for a token that was accepted before. A node that is cut off may reject
-/// it by mistake, so the client keeps its streams for long enough to reach another node.
+/// Like [`TOKEN_INVALID_AFTER`], for a token that was accepted before. A node that is cut off may
+/// reject it by mistake, so the client keeps its streams for long enough to reach another node.
 const REVOKED_AFTER: Duration = Duration::from_secs(10);
 
 impl<P: Protocol, X: Extension<P>> Machine<P, X> {
-    /// Why it is no use to wait for the cluster. None if it may help.
+    /// The permanent failure that makes waiting for the cluster pointless. None if waiting may
+    /// help.
     pub fn reason_to_stop(&self) -> Option<Cause<P::Error>> {
         self.reason_to_stop_at(self.now)
     }
@@ -36,24 +38,24 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
     }
 
     /// Whether no node accepts this client. Only true until the first connection: the settings were
-    /// right then, and a running program should wait until the cluster accepts them again.
+    /// right then, and a running application should wait until the cluster accepts them again.
     fn is_refused(&self) -> bool {
         use EndpointState::{TlsMismatch, Unidentified, Unreachable};
         let states = || self.endpoints.iter().map(|endpoint| &endpoint.state);
         !self.was_connected
-            // Without such an answer, the nodes may just not run yet.
+            // Without a TLS mismatch, the nodes may just not be running yet.
             && states().any(|state| matches!(state, TlsMismatch(_)))
             && states().all(|state| matches!(state, TlsMismatch(_) | Unidentified(_) | Unreachable(_)))
     }
 
-    /// Whether the client has no connection, and a node has rejected its credentials since it last
-    /// had one.
+    /// Whether the client has no connection, and a node has rejected its credentials since the last
+    /// connection.
     pub(crate) fn is_unidentified(&self) -> bool {
         self.unidentified_since.is_some() && !self.endpoints.any_up()
     }
 
-    /// Records how an attempt to connect has failed. Returns the reason to end what waits, if the
-    /// credentials have been rejected for long enough.
+    /// Tracks how long the nodes have rejected the credentials. Once that is long enough, returns
+    /// the cause with which pending requests and streams end.
     fn note_rejection(
         &mut self,
         now: Time,
@@ -83,8 +85,8 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
             && endpoints.any(|endpoint| endpoint.state == EndpointState::OtherCluster)
     }
 
-    /// Whether a node belongs to another cluster than the first one that answered. `cluster` is
-    /// zeros if the node belongs to none yet.
+    /// Whether a node belongs to another cluster than the first one that responded, whose id this
+    /// call records. `cluster` is zeros if the node belongs to none yet.
     pub(super) fn is_foreign(&mut self, cluster: [u8; 16]) -> bool {
         const UNKNOWN: [u8; 16] = [0; 16];
         if cluster == UNKNOWN {
@@ -95,15 +97,16 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
             self.cluster = cluster;
         }
         let is_foreign = self.cluster != cluster;
-        // The cluster of this client still exists, whatever other nodes answer.
+        // The cluster of this client still exists, whichever other clusters respond.
         if !is_foreign {
             self.only_others_since = None;
         }
         is_foreign
     }
 
-    /// An attempt to connect has failed, or a connection was closed. Ends everything that waits if
-    /// that is no use any more. A request for one endpoint ends with the answer of that endpoint.
+    /// Handles a failed or closed connection: ends all pending requests and streams if the failure
+    /// is permanent. A request for one endpoint is exempt, and ends with the state of that
+    /// endpoint.
     pub(super) fn note_unreachable(&mut self, now: Time, state: &EndpointState<P::Error>) {
         // Other clusters do not matter while a node of this one is connected.
         if *state == EndpointState::OtherCluster && !self.endpoints.any_up() {
@@ -115,9 +118,12 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
             return;
         };
 
-        let requests = self.requests.iter();
-        let waiting = requests.filter(|(_, open)| open.ask.address().is_none());
-        let waiting: Vec<RequestKey> = waiting.map(|(key, _)| *key).collect();
+        let waiting: Vec<RequestKey> = self
+            .requests
+            .iter()
+            .filter(|(_, open)| open.ask.address().is_none())
+            .map(|(key, _)| *key)
+            .collect();
         for key in waiting {
             self.fail(key, cause.clone());
         }

@@ -1,7 +1,8 @@
-//! Streams: requests with many replies. Decides which endpoint serves each.
+//! Assigns streams (requests with many replies, such as watches) to endpoints, with failover and
+//! backpressure.
 //!
-//! A stream starts on any connected endpoint. If that fails, the stream continues on another one.
-//! Its [`Stream`] knows from where.
+//! A stream starts on any connected endpoint. If that endpoint fails, the stream resumes on another
+//! one, from the position that its [`Stream`] tracks.
 //!
 //! An endpoint with streams must show that it is connected to the rest of the cluster: by sending
 //! changes, or by knowing the leader and having applied what this client has already seen.
@@ -10,8 +11,8 @@
 //! A node that is only slow keeps its streams. Starting them again would add to the queue that
 //! delays its responses.
 //!
-//! At most [`Config::stream_bytes_max`] wait for the caller, or 16 times as much within a large
-//! batch.
+//! A stream buffers at most [`Config::stream_bytes_max`] for the caller, or 16 times as much within
+//! a large batch.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -28,22 +29,22 @@ use crate::failure::{Cause, Failure};
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct StreamKey(pub(super) u64);
 
-/// An open stream.
+/// The state of a stream that the caller has opened, across all its attempts.
 #[derive(Debug)]
 struct OpenStream<S> {
     cursor: S,
     attempt: Option<u64>,
-    /// An endpoint that has failed. It is used only if there is no other.
+    /// The endpoint on which the stream last failed. It is used only if there is no other.
     avoid: Option<EndpointIndex>,
-    /// The endpoint before a pause. The stream continues there, because another endpoint may lag
-    /// behind.
+    /// The endpoint that served the stream before it was paused. The stream resumes there, because
+    /// another endpoint may lag behind.
     paused_at: Option<EndpointIndex>,
     heard_at: Time,
-    /// The size of the messages that the caller has not taken yet, in bytes.
+    /// The size of the messages that the caller has not consumed yet, in bytes.
     pending_bytes: usize,
-    /// Whether the stream is paused until the caller has taken more messages.
+    /// Whether the stream is paused until the caller has consumed more messages.
     is_paused: bool,
-    /// The number of refusals since the stream last received something.
+    /// The number of rejections since the stream last received a reply.
     refusals: u32,
 }
 
@@ -51,9 +52,9 @@ struct OpenStream<S> {
 #[derive(Debug)]
 pub(super) struct Streams<S> {
     all: BTreeMap<StreamKey, OpenStream<S>>,
-    /// Streams that must be started.
+    /// The streams that wait to be started on an endpoint.
     waiting: BTreeSet<StreamKey>,
-    /// Attempts that must be ended.
+    /// The request ids of the attempts whose close request must be sent again.
     to_close: BTreeSet<u64>,
     backoff: Backoff,
     /// The earliest time to start or end a stream.
@@ -75,7 +76,7 @@ impl<S> Streams<S> {
         !self.waiting.is_empty()
     }
 
-    /// When the next delayed request can be sent.
+    /// When the backoff ends, if a request to start or end a stream is waiting for that.
     pub(super) fn next_deadline(&self, now: Time) -> Option<Time> {
         let held = !(self.waiting.is_empty() && self.to_close.is_empty());
         (held && self.hold_until > now).then_some(self.hold_until)
@@ -85,12 +86,12 @@ impl<S> Streams<S> {
 /// After this number of failed checks, the streams of an endpoint move to another one.
 const CHECKS_MAX: u32 = 3;
 
-/// Within a batch, this many times the usual number of bytes may wait for the caller.
+/// The factor by which a stream's buffer may exceed its limit in the middle of a batch.
 const WITHIN_BATCH_TIMES: usize = 16;
 
 impl<P: Protocol, X: Extension<P>> Machine<P, X> {
-    /// Opens a stream. Its messages are [`Output::Streamed`], until its [end](Stream::end) or
-    /// [`close_stream`](Machine::close_stream).
+    /// Opens a stream. Its messages are [`Output::Streamed`], until its [end](Stream::end_message)
+    /// or [`close_stream`](Machine::close_stream).
     pub fn open_stream(&mut self, now: Time, cursor: impl Into<X::Stream>) -> StreamKey {
         let key = StreamKey(self.fresh_id());
         let cursor = cursor.into();
@@ -107,7 +108,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
             refusals: 0,
         };
 
-        // Inserted in any case, because `end_stream` only reports known streams.
+        // Insert even an invalid stream, because `end_stream` only reports known streams.
         self.streams.all.insert(key, open);
         match validated {
             Err(error) => self.end_stream(key, Cause::Refused(error)),
@@ -132,7 +133,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
     }
 
     /// Sends a request to the node that serves a stream, if one does. `request` gets the id under
-    /// which the node knows the stream. Only the stream receives an answer.
+    /// which the node knows the stream. The response arrives on the stream.
     pub fn send_on_stream(
         &mut self,
         now: Time,
@@ -143,7 +144,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
         let id = open.and_then(|open| open.attempt);
         if let Some((id, attempt)) = id.and_then(|id| Some((id, self.attempts.get(&id)?))) {
             let connection = attempt.connection;
-            // The answer has the id of the stream.
+            // The response carries the id of the stream, so no attempt is recorded for this id.
             let request_id = self.fresh_id();
             self.outputs.push_back(Output::Send {
                 connection,
@@ -155,10 +156,9 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
         self.advance(now);
     }
 
-    /// Reports that the caller has taken this many bytes of a stream, as [`Stream::bytes`]
-    /// counts them. Call it at least for each quarter of
-    /// [`Config::stream_bytes_max`], because a stream with too many
-    /// pending bytes pauses.
+    /// Reports that the caller has consumed this many bytes of a stream, as
+    /// [`Stream::message_bytes`] counts them. Call it at least for each quarter of
+    /// [`Config::stream_bytes_max`], because a stream with too many pending bytes pauses.
     pub fn taken(&mut self, now: Time, key: StreamKey, bytes: usize) {
         let enough = self.config.stream_bytes_max / 2;
         if let Some(open) = self.streams.all.get_mut(&key) {
@@ -198,7 +198,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
 
         while let Some(&key) = self.streams.waiting.first() {
             let open = self.streams.all.get(&key);
-            let (avoid, paused) = open.map_or((None, None), |w| (w.avoid, w.paused_at));
+            let (avoid, paused) = open.map_or((None, None), |open| (open.avoid, open.paused_at));
             // After a pause, the same node continues, because another one may lag behind.
             let found = paused
                 .and_then(|index| Some((index, self.endpoints.get(index)?.connection()?)))
@@ -248,8 +248,8 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
         }
     }
 
-    /// The next connected endpoint, in turn. It is `avoid`, on which the stream has failed, only if
-    /// there is no other.
+    /// Chooses a connected endpoint for a stream. Chooses `avoid`, on which the stream has failed,
+    /// only if there is no other.
     fn endpoint_for_stream(
         &mut self,
         avoid: Option<EndpointIndex>,
@@ -293,7 +293,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
                 (Err(RequestError::Busy | RequestError::NotNow(_)), _) => {
                     self.close_later(now, request_id);
                 }
-                // No confirmation follows a refusal, such as that of a revoked token.
+                // No confirmation follows a rejection, such as for a revoked token.
                 (Err(_), _) | (Ok(_), Some(StreamReply::Ended)) => {
                     self.drop_attempt(request_id);
                 }
@@ -324,7 +324,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
             (Err(error), _) => {
                 self.drop_attempt(request_id);
                 if self.is_last_refusal(key, &error) {
-                    // The next stream should not wait for the refusals of this one.
+                    // This stream's rejections should not delay the next stream.
                     self.streams.backoff.reset();
                     return self.end_stream(key, Cause::Refused(error));
                 }
@@ -333,7 +333,8 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
         }
     }
 
-    /// Counts a refusal. Returns whether the stream ends with it.
+    /// Counts a rejection of a stream. Returns whether the stream has reached its limit, and must
+    /// end.
     fn is_last_refusal(&mut self, key: StreamKey, error: &RequestError<P::Error>) -> bool {
         let Some(open) = self.streams.all.get_mut(&key) else {
             return false;
@@ -388,8 +389,8 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
         }
     }
 
-    /// Passes a message to the caller. Pauses the stream if too much is pending. Within a batch
-    /// the limit is much higher, because the node would have to send the whole batch again.
+    /// Passes a message to the caller. Pauses the stream if its buffer is full. Within a batch the
+    /// limit is much higher, because the node would have to send the whole batch again.
     fn deliver(&mut self, key: StreamKey, message: Message<P, X>) {
         let Some(open) = self.streams.all.get_mut(&key) else {
             return;
@@ -406,7 +407,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
             open.is_paused = true;
             if let Some(id) = open.attempt.take() {
                 open.paused_at = self.attempts.get(&id).map(|attempt| attempt.endpoint);
-                // Otherwise the node would continue to send.
+                // Close the attempt, or the node would continue to send.
                 self.end_attempt(id);
             }
         }
@@ -424,7 +425,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
         }
     }
 
-    /// Starts a stream again after an endpoint has refused it: after a delay, and on another
+    /// Starts a stream again after it has failed on an endpoint: after a delay, and on another
     /// endpoint if possible.
     fn move_stream(&mut self, now: Time, key: StreamKey, index: EndpointIndex) {
         self.hold_streams(now);
@@ -440,7 +441,8 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
     }
 
     fn hold_streams(&mut self, now: Time) {
-        // Not at each reply, or one busy stream would let all refused streams retry at once.
+        // Reset the backoff after a quiet period, and not at each reply. Otherwise one busy stream
+        // would let all rejected streams retry at once.
         if now >= self.streams.hold_until + self.config.busy_wait.1 {
             self.streams.backoff.reset();
         }
@@ -471,7 +473,8 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
         }
     }
 
-    /// Checks the endpoints that have streams, each at its time.
+    /// Runs the liveness checks that are due for endpoints with streams, and moves the streams away
+    /// from an endpoint that is partitioned or silent.
     pub(super) fn check_streams(&mut self, now: Time) {
         for index in 0..self.endpoints.len() {
             let every = self.config.stream_check;
@@ -494,8 +497,8 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
             }
 
             if now >= endpoint.proved_at + every {
-                // Compare with what was known at the check before. A follower learns the newest
-                // commit index only with the next append.
+                // Require the applied index that was known at the previous check. A follower learns
+                // the newest commit index only with the next `AppendEntries`.
                 endpoint.wanted_applied = std::mem::replace(&mut endpoint.known_applied, known);
                 self.probe(now, index);
             }
@@ -535,8 +538,8 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
         self.move_streams(now, index, |_, _, _| true);
     }
 
-    /// Moves streams away from an endpoint. `must_move` gets the request id of each, and the time
-    /// when it last received something.
+    /// Moves streams away from an endpoint. `must_move` selects them by request id, and by the time
+    /// of their last reply.
     fn move_streams(
         &mut self,
         now: Time,
@@ -581,7 +584,8 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
             return;
         };
 
-        // Kept until the node has confirmed the end, so that late changes are recognized.
+        // The attempt is kept until the node has confirmed the end, so that late changes are
+        // recognized.
         attempt.purpose = Purpose::CloseStream;
         let index = attempt.endpoint;
         if let Some(endpoint) = self.endpoints.get_mut(index) {
@@ -591,7 +595,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
         self.send_close(id);
     }
 
-    /// Asks a node to end a stream. The answer has the same request id, so the attempt remains
+    /// Asks a node to end a stream. The response has the same request id, so the attempt remains
     /// until then.
     fn send_close(&mut self, id: u64) {
         if let Some(attempt) = self.attempts.get(&id) {
@@ -619,7 +623,7 @@ impl<P: Protocol, X: Extension<P>> Machine<P, X> {
         }
     }
 
-    /// Ends all streams.
+    /// Ends all streams with a last message that reports `cause`.
     pub(super) fn end_streams(&mut self, cause: &Cause<P::Error>) {
         let keys: Vec<StreamKey> = self.streams.all.keys().copied().collect();
         for key in keys {

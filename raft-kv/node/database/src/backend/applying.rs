@@ -1,12 +1,13 @@
 //! Passes committed entries to the database, and their replies to the replica.
 //!
 //! ```text
-//!  passed by the replica │ in the database │ in the running batch │ for the next batch
+//!  taken by the replica  │ in the database │ in the running batch │ for the next batch
 //!                        └─────────────── the replica's queue ───────────────────────┘
 //! ```
 //!
-//! One batch runs at a time. It takes all entries that were committed while the last one ran. The
-//! core limits the queue, because it hands out only so much that the replica has not passed.
+//! One batch runs at a time. It takes all entries that were committed while the previous batch ran.
+//! The core bounds the queue, because it limits the entries that it has handed out and that the
+//! replica has not counted as applied.
 
 use std::collections::VecDeque;
 use std::task::Poll;
@@ -22,14 +23,15 @@ use crate::files::DATABASE_DIR;
 use crate::host;
 use crate::records::Position;
 
+/// Applies committed entries in batches, and queues their replies for the replica.
 #[derive(Default)]
 pub(super) struct Applying {
-    /// The replies to the commands that the replica has not passed yet.
+    /// The replies that the replica has not taken yet, each with the index of its entry.
     replies: VecDeque<(Index, Applied<EntryReply>)>,
     is_running: bool,
     /// Whether the replica has asked for an entry that the database lacks.
     is_awaited: bool,
-    /// Why the last batch did not fit on the disk, and when to try again.
+    /// The backoff after the last batch has failed on a full disk.
     full: Option<Backoff>,
     /// The entry that this release cannot apply.
     unknown_command: Option<(LogId, Fatal)>,
@@ -45,7 +47,7 @@ impl Applying {
     }
 
     pub(super) fn full(&self) -> Option<&str> {
-        self.full.as_ref().map(|it| it.cause.why.as_str())
+        self.full.as_ref().map(|backoff| backoff.cause.why.as_str())
     }
 
     /// Lets the replica ask for the next entry again.
@@ -53,7 +55,8 @@ impl Applying {
         self.is_awaited = false;
     }
 
-    /// The database was closed or opened, and may have applied other entries than before.
+    /// Discards queued replies and errors after the database was closed or opened, because it may
+    /// now have applied other entries.
     pub(super) fn forget_results(&mut self) {
         self.replies.clear();
         self.full = None;
@@ -61,7 +64,8 @@ impl Applying {
         self.wake();
     }
 
-    /// The reply to the next entry. `applied` is the last entry of a writable database.
+    /// Returns the reply to the entry `at`, or `Pending` until the database has applied it.
+    /// `applied` is the last applied entry, if the database is writable.
     pub(super) fn reply(
         &mut self,
         at: LogId,
@@ -77,7 +81,8 @@ impl Applying {
             return Poll::Pending;
         };
 
-        // Both are committed entries, so they are on one branch (paper §5.4.3).
+        // `at` and `applied` are both committed, so they must belong to the same log history (paper
+        // §5.4.3).
         let is_last = at.index == applied.index;
         if at.term > applied.term || (is_last && at != applied) {
             return Poll::Ready(Err(Fatal::Database(format!(
@@ -88,7 +93,7 @@ impl Applying {
             ))));
         }
 
-        // A snapshot has covered the earlier ones.
+        // Drop the replies to earlier entries, which a snapshot has covered.
         while self
             .replies
             .pop_front_if(|(index, _)| *index < at.index)
@@ -104,7 +109,10 @@ impl Applying {
             return;
         };
         let now = context.ticks();
-        let is_paused = self.full.as_ref().is_some_and(|it| now < it.retry_at_ticks);
+        let is_paused = self
+            .full
+            .as_ref()
+            .is_some_and(|backoff| now < backoff.retry_at_ticks);
         if self.is_running || is_paused || self.unknown_command.is_some() {
             return;
         }
@@ -112,7 +120,8 @@ impl Applying {
         let is_new = |entries: &&Entries| last_of(entries) > position.applied.index;
         let entries: Vec<Entries> = context.committed().filter(is_new).cloned().collect();
         if entries.is_empty() {
-            // The commit of the last batch has succeeded after all.
+            // Nothing is left to apply, so a batch that reported a full disk has committed after
+            // all.
             self.full = None;
             return;
         }

@@ -28,36 +28,39 @@ pub(crate) enum Work {
         may_compare: bool,
     },
     Sync,
-    /// Open the database, which must belong to this cluster.
+    /// Open the database, which must belong to the given cluster.
     Open(ClusterId),
-    /// Hash the content for a comparison.
+    /// Hash the database's content for a divergence check.
     Hash(PendingScan),
-    /// Make an image and its manifest.
+    /// Create an image and its manifest, to offer them to other members.
     Offer,
-    /// Drop an image. That may wait for the disk.
+    /// Drop an offered image, which may block on disk I/O.
     Forget(Arc<Offered>),
     Replace(Step),
-    /// Free what a failed replacement has used. Its files stay for the next one.
+    /// Free the memory and file handles of a failed replacement. The staged files stay for the next
+    /// attempt.
     EndReplacement,
-    /// Remove those files.
+    /// Remove the staged files of a failed replacement.
     RemoveStaged,
 }
 
-/// The steps of a replacement, in their order.
+/// The steps that replace the database with another member's image, in order.
 pub(crate) enum Step {
     /// Close the database, and hash the blocks that this node has.
     Survey { block_bytes: u64 },
     /// Find out which blocks of an image this node lacks.
     Plan { offer: Offer, manifest: Bytes },
-    /// Write some of them.
+    /// Write fetched blocks to the staged files.
     Write(Vec<Block>),
-    /// Copy the other blocks, verify the result, and make it the database.
+    /// Copy the reusable blocks from the old files, verify the staged files, and make them the
+    /// database.
     Install { cluster: ClusterId, needed: Index },
 }
 
+/// The outcome of each kind of job.
 pub(crate) enum Done {
     Applied(Box<Applied>),
-    /// The database is damaged, or its disk is full, with this message.
+    /// The batch was not applied, because the database is closed or corrupt, or its disk is full.
     NotApplied {
         position: Option<Position>,
         full: Option<Failure>,
@@ -69,6 +72,7 @@ pub(crate) enum Done {
     Step(Result<StepDone, Failure>),
 }
 
+/// The result of a successful step of a replacement.
 pub(crate) enum StepDone {
     Surveyed,
     /// The numbers of the blocks to fetch.
@@ -82,7 +86,8 @@ impl Work {
         context.start_job(self.lane(), Job(self));
     }
 
-    /// Only the jobs that commands wait for anyway share their thread.
+    /// Returns the lane, and so the thread, that runs the job. Only jobs that commands wait for
+    /// anyway share the lane that applies commands.
     fn lane(&self) -> Lane {
         match self {
             Self::Apply { .. } | Self::Sync => Lane::StateWrite,
@@ -95,7 +100,7 @@ impl Work {
 }
 
 impl Job {
-    /// Whether it makes fetched files the database.
+    /// Whether the job installs fetched files as the database.
     #[must_use]
     pub fn installs_database(&self) -> bool {
         matches!(self.0, Work::Replace(Step::Install { .. }))
@@ -111,7 +116,7 @@ impl JobResult {
 }
 
 impl Done {
-    /// What the status learns about the files, if anything.
+    /// Returns the notice that tells the node's status whether the state was saved, if any.
     pub(super) fn notice(&self) -> Option<Notice> {
         match self {
             Self::Synced(Err(failure)) | Self::Opened(Err(failure)) | Self::Step(Err(failure)) => {
@@ -129,7 +134,7 @@ impl Done {
 }
 
 impl fmt::Debug for Job {
-    /// Leaves out commands and blocks.
+    /// Prints only the kind of job, without its commands or blocks.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match &self.0 {
             Work::Apply { .. } => "Apply",

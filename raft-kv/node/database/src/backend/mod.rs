@@ -1,9 +1,9 @@
-//! The decisions about the database. Like the replica, this code does no I/O: it starts jobs, and
-//! gets their results.
+//! `DatabaseBackend`: decides when to apply entries to the database, and when to sync, offer or
+//! replace it. Like the replica, this code does no I/O: it starts jobs, and receives their results.
 //!
 //! [`DatabaseState`] says what the database can do, and [`Task`] what is being done to it. After a
-//! failure, `backoff` delays the next task. Threads note damage at any time, so the [`Fitness`] is
-//! computed once for each round and result, and all decisions in between agree.
+//! failure, `backoff` delays the next task. Threads record corruption at any time, so the
+//! [`Fitness`] is computed once for each round and job result, and all decisions in between agree.
 
 mod applying;
 mod job;
@@ -44,20 +44,20 @@ pub(crate) use offers::{Offered, Readable};
 use replacement::Replacement;
 use state::{DatabaseState, Fitness, Task};
 
-/// The staged files of a failed replacement stay for this number of election timeouts.
+/// How long the staged files of a failed replacement are kept, in election timeouts.
 const STAGED_TIMEOUTS: u64 = 60;
-/// The longest pause after a damaged image, in election timeouts.
+/// The longest backoff after fetching a corrupt image, in election timeouts.
 const DAMAGED_IMAGE_TIMEOUTS_MAX: u64 = 30;
 
-/// Writes the state for a backup, with at least the entry at this index.
+/// A function that writes the state for a backup, with at least the entry at the given index.
 type WriteBackup = dyn Fn(Index, &mut dyn io::Write) -> io::Result<()> + Send + Sync;
 
 /// The backend of a node whose state is a database.
 pub struct DatabaseBackend {
     pub(crate) host: Arc<Host>,
-    /// None until the files are attached.
+    /// Writes a backup. `None` until the files are attached.
     pub(crate) write_backup: Option<Arc<WriteBackup>>,
-    /// The last entry that the replica has passed. The database may be ahead.
+    /// The replica's applied index. The database may be ahead of it.
     passed: Index,
     /// The versions that were in force when the database was last open.
     versions: FormatVersions,
@@ -66,9 +66,10 @@ pub struct DatabaseBackend {
     /// Whether the last round has found that the node needs the image of another member. Even a
     /// healthy database needs one if it is behind the snapshot that the node receives.
     needs_image: bool,
-    /// The database is durable at least up to this entry.
+    /// The index up to which the database is known to be durable.
     synced: Index,
-    /// The entry up to which the database was a copy of another member's when it was last open.
+    /// The applied index at which the database was copied from another member, as of when it was
+    /// last open.
     copied_at: Index,
     applying: Applying,
     offers: Offers,
@@ -76,32 +77,33 @@ pub struct DatabaseBackend {
     backoff: Option<Backoff>,
     /// Whether the disk has recorded that the node belongs to a cluster.
     has_cluster: bool,
-    /// The time of the last round since then, in ticks.
+    /// The time of the last `poll` since the node has belonged to a cluster, in ticks.
     now: u64,
 }
 
-/// The attempts to replace the database by that of another member.
+/// The state that is kept across attempts to replace the database with another member's image.
 #[derive(Default)]
 struct Replacements {
-    /// The number of those that have begun since the last success.
+    /// The number of attempts that have begun since the last successful one.
     attempts: usize,
-    /// The number of those whose image was damaged.
+    /// The number of attempts since the last successful one that have fetched a corrupt image.
     damaged_images: u64,
-    /// The members that have no intact database either, by their last answers.
+    /// The members that have no intact database either, according to their latest responses.
     unfit: BTreeSet<MemberId>,
-    /// All other members, while the database is damaged.
+    /// The other members that may have an intact database. Updated while this database is corrupt.
     awaited: Vec<MemberId>,
-    /// Whether the last one has failed because no member has offered an intact image.
+    /// Whether the last attempt has failed because no member has offered an intact image.
     has_found_none: bool,
-    /// Whether the last one has asked the members that have a snapshot.
+    /// Whether the last attempt has asked the sources of an incoming snapshot.
     was_for_snapshot: bool,
-    /// Rises while one makes progress. The leader keeps its log for this node meanwhile.
+    /// A counter that increases while an attempt makes progress. The leader keeps its log for this
+    /// node meanwhile.
     steps: u64,
-    /// When to remove the files that an attempt has left, unless another one begins.
+    /// The tick at which to remove the staged files of an attempt, unless another attempt begins.
     tidy_at: Option<u64>,
 }
 
-/// The pause after the database was not written, synced, opened or replaced.
+/// The delay before a retry, after a failure to write, sync, open or replace the database.
 struct Backoff {
     cause: Failure,
     retry_at_ticks: u64,
@@ -110,7 +112,7 @@ struct Backoff {
 type Context<'a> = raft_node_replica::Context<'a, DatabaseBackend>;
 
 impl DatabaseBackend {
-    /// The backend for a database that is not open yet.
+    /// Creates the backend for a database that is not open yet.
     #[must_use]
     pub fn new(host: Arc<Host>) -> Self {
         Self {
@@ -132,8 +134,8 @@ impl DatabaseBackend {
         }
     }
 
-    /// Lets a thread read at least the state that the replica has now. None while the database is
-    /// being replaced.
+    /// Returns a handle with which a thread reads the database, at or after the replica's current
+    /// applied index. Returns `None` while the database is being replaced.
     #[must_use]
     pub fn read_access(&self) -> Option<ReadAccess> {
         self.database.is_readable().then(|| ReadAccess {
@@ -148,7 +150,7 @@ impl DatabaseBackend {
         }
     }
 
-    /// The database was opened, or closed.
+    /// Resets the backend after the database was opened at `position`, or closed (`None`).
     pub(crate) fn set_position(&mut self, position: Option<Position>) {
         self.database = DatabaseState::at(position);
         self.synced = Index::ZERO;
@@ -160,12 +162,13 @@ impl DatabaseBackend {
         self.host.damage()
     }
 
-    /// Whether the database waits for space.
+    /// Whether the database waits for free disk space.
     fn is_full(&self) -> bool {
         self.why_full().is_some()
     }
 
-    /// Why the last batch did not fit on the disk, or the attempt to open or replace the database.
+    /// Returns the error message if a full disk has failed the last batch, or the last attempt to
+    /// open or replace the database.
     fn why_full(&self) -> Option<&str> {
         match &self.backoff {
             Some(Backoff { cause, .. })
@@ -177,7 +180,7 @@ impl DatabaseBackend {
         }
     }
 
-    /// Tells the host what the answers of the other members allow for a damaged database.
+    /// Tells the host how a corrupt database may be used, given the responses of the other members.
     fn update_allowed_usage(&mut self, context: &Context<'_>) {
         let Replacements {
             unfit,
@@ -193,7 +196,7 @@ impl DatabaseBackend {
 
         *awaited = context.sources();
         let knows_members = !awaited.is_empty();
-        awaited.retain(|it| *it != context.me() && !unfit.contains(it));
+        awaited.retain(|member| *member != context.me() && !unfit.contains(member));
 
         self.host.allow(if knows_members && awaited.is_empty() {
             Usage::Commands
@@ -219,11 +222,11 @@ impl DatabaseBackend {
         }
     }
 
-    /// What the open database can do, if the replica has passed all entries up to `passed`.
+    /// Returns the health of the open database, given the replica's applied index `passed`.
     fn fitness_at(&self, position: Position, passed: Index) -> Fitness {
         let applied = position.applied.index;
-        // A new or restored database learns its cluster with the next entry. A restored one does
-        // not fit if its node has joined another cluster instead.
+        // A new or restored database learns its cluster with the next entry. A restored database
+        // has the wrong state if its node has joined another cluster instead.
         let has_state = if position.cluster == ClusterId::UNKNOWN {
             applied == passed
         } else {
@@ -255,8 +258,12 @@ impl DatabaseBackend {
             return None;
         }
 
-        let awaited = self.replacements.awaited.iter();
-        let awaited: Vec<_> = awaited.map(|it| format!("node {}", it.node)).collect();
+        let awaited: Vec<_> = self
+            .replacements
+            .awaited
+            .iter()
+            .map(|member| format!("node {}", member.node))
+            .collect();
         let state = match (self.damage(), &self.backoff) {
             (Some(_), Some(_)) if self.database.is_writable() => "is corrupt, but stays in use",
             (Some(_), Some(_)) if self.database.is_readable() && !awaited.is_empty() => &format!(
@@ -284,7 +291,7 @@ impl DatabaseBackend {
         }))
     }
 
-    /// The failure that keeps the next attempt waiting.
+    /// Returns the failure that has caused the backoff, until the backoff expires.
     fn pause(&self) -> Option<&Failure> {
         let backoff = self.backoff.as_ref()?;
         (self.now < backoff.retry_at_ticks).then_some(&backoff.cause)
@@ -297,41 +304,46 @@ impl DatabaseBackend {
         });
     }
 
-    /// Begins what gives the database the state that the replica needs: the one after the entries
-    /// that it has passed, and that of the snapshot that it is receiving.
+    /// Starts to open, sync or replace the database, if it lacks the state that the replica needs:
+    /// the state at the replica's applied index, and at the snapshot that the node is receiving.
     fn provide_state(&mut self, context: &mut Context<'_>) {
-        let snapshot = context.receiving().map(|it| it.file.last.index);
-        let needed = context.applied().max(snapshot.unwrap_or_default());
+        let snapshot_index = context.receiving().map(|incoming| incoming.file.last.index);
+        let needed_index = context.applied().max(snapshot_index.unwrap_or_default());
         let healthy = self.database.healthy();
-        let has_state = healthy.is_some_and(|it| it.applied.index >= needed);
+        let has_state = healthy.is_some_and(|position| position.applied.index >= needed_index);
         self.needs_image = !has_state && (self.database.is_open() || self.damage().is_some());
 
-        // The log may have brought the state meanwhile. An older image would lose entries then.
-        let can_cancel = matches!(&self.task, Task::Replacing(it) if !it.has_closed());
+        // The database may have caught up from the log meanwhile. Installing an older image would
+        // then lose entries.
+        let can_cancel = matches!(&self.task, Task::Replacing(attempt) if !attempt.has_closed());
         if has_state && can_cancel {
             self.task = Task::Idle;
         }
         match &mut self.task {
-            Task::Replacing(replacement) => return replacement.require(needed),
+            Task::Replacing(replacement) => return replacement.require(needed_index),
             Task::Opening | Task::Syncing => return,
             Task::Idle => {}
         }
 
-        // A failed replacement has left it closed, or the disk was full at the start.
-        let can_open = self.damage().is_none_or(|it| it.possible > Usage::Nothing);
+        // The database is closed after a failed replacement, or if the disk was full at startup.
+        let can_open = self
+            .damage()
+            .is_none_or(|corruption| corruption.possible > Usage::Nothing);
         let is_closed = !self.database.is_open() && can_open;
-        let is_full = self.pause().is_some_and(|it| it.fault == Fault::Full);
+        let is_full = self
+            .pause()
+            .is_some_and(|failure| failure.fault == Fault::Full);
         if is_closed && !is_full {
             self.task = Task::Opening;
             Work::Open(context.cluster()).start(context);
         } else if has_state {
-            self.make_durable(snapshot.unwrap_or_default(), context);
+            self.make_durable(snapshot_index.unwrap_or_default(), context);
         } else if !is_closed {
-            self.begin_replacement(needed, context);
+            self.begin_replacement(needed_index, context);
         }
     }
 
-    /// Syncs the database, unless it is durable up to `needed`.
+    /// Starts a sync of the database, unless it is durable up to `needed_index`.
     fn make_durable(&mut self, needed: Index, context: &mut Context<'_>) {
         if needed <= self.synced {
             self.backoff = None;
@@ -341,7 +353,7 @@ impl DatabaseBackend {
         }
     }
 
-    /// Begins to fetch an image that has the entry `needed`, unless an attempt has just failed.
+    /// Begins to fetch an image that has applied `needed_index`, unless an attempt has just failed.
     fn begin_replacement(&mut self, needed: Index, context: &Context<'_>) {
         if self.has_new_sources(context) {
             self.backoff = None;
@@ -362,8 +374,8 @@ impl DatabaseBackend {
         context.receiving().is_some() && !self.replacements.was_for_snapshot
     }
 
-    /// The members to ask for an image. Each attempt begins with another one, because the image of
-    /// the last one may be damaged.
+    /// Returns the members to ask for an image. Each attempt begins with a different member,
+    /// because the image of the previous one may be corrupt.
     fn sources(&self, context: &Context<'_>) -> Vec<MemberId> {
         let mut sources = match context.receiving() {
             Some(snapshot) => snapshot.sources.clone(),
@@ -434,7 +446,8 @@ impl DatabaseBackend {
         Work::EndReplacement.start(context);
         self.keep_staged(context);
 
-        // A member may not know of its damage yet, and each attempt closes this node's database.
+        // Back off for longer after each corrupt image: its source may not have detected the
+        // corruption yet, and each attempt closes this node's database.
         let mut timeouts = 1;
         if failure.fault == Fault::Damaged && self.damage().is_some() {
             self.replacements.damaged_images += 1;
@@ -443,7 +456,7 @@ impl DatabaseBackend {
                 .damaged_images
                 .min(DAMAGED_IMAGE_TIMEOUTS_MAX);
         }
-        // A pause would end the transfer of the snapshot before its sources are asked.
+        // A backoff would abort the snapshot transfer before the snapshot's sources are asked.
         if self.has_new_sources(context) && failure.fault != Fault::Full {
             timeouts = 0;
         }
@@ -454,10 +467,13 @@ impl DatabaseBackend {
     }
 
     fn check_invariants(&self) {
-        if matches!(&self.task, Task::Replacing(it) if it.has_closed()) {
+        if matches!(&self.task, Task::Replacing(attempt) if attempt.has_closed()) {
             let is_open = self.database.is_open();
             assert!(!is_open, "only its replacement opens the database again");
-            assert!(!self.applying.is_running(), "a batch needs the database");
+            assert!(
+                !self.applying.is_running(),
+                "a batch runs although the database is closed"
+            );
         }
     }
 
@@ -478,12 +494,12 @@ impl Backend for DatabaseBackend {
     type Output = EntryReply;
     /// A snapshot contains nothing of the database.
     type Image = ();
-    /// It only says that the database has all entries up to this one.
+    /// The state of a snapshot is only an index, up to which the database has applied all entries.
     type State = Index;
     type Job = Job;
     type JobResult = JobResult;
     type Object = Object;
-    /// The engine knows its files.
+    /// The backend lists no files, because only the storage engine knows them.
     type FileList = ();
 
     fn release(&self) -> Release {
@@ -518,7 +534,7 @@ impl Backend for DatabaseBackend {
             awaited_lanes: Vec::new(),
             garbage_since: None,
             snapshot_interval_factor: 1,
-            // Another version may scan in another way.
+            // Another version of the application may scan the same content differently.
             hash_format: self.host.release.version_max.into(),
             defers_snapshots: false,
         }
@@ -528,7 +544,8 @@ impl Backend for DatabaseBackend {
         None
     }
 
-    /// A damaged database is replaced as a whole, so no single command depends on the damage.
+    /// Accepts every command. A corrupt database is replaced as a whole, so corruption never
+    /// affects only single commands.
     fn check_command(&self, _: &Bytes) -> Result<(), String> {
         Ok(())
     }
@@ -559,7 +576,8 @@ impl Backend for DatabaseBackend {
         context.write_snapshot(request, ());
     }
 
-    /// The work has begun in `poll`, which needs only the last entry of the snapshot.
+    /// Reports whether the database has the snapshot's state. `poll` has already begun to sync or
+    /// fetch it, which needs only the snapshot's last index.
     fn fetch_state(
         &mut self,
         snapshot: &IncomingSnapshot,
@@ -594,7 +612,8 @@ impl Backend for DatabaseBackend {
         let healthy = self.database.healthy();
         let object = Name::decode(name).and_then(|name| {
             match self.offers.object(name, healthy, self.now) {
-                // A node that waits for an image does not catch up, so nobody may wait for it.
+                // A node that waits for an image does not catch up, so other members must not wait
+                // for it.
                 None | Some(Object(Readable::Answer(Answer::Behind(_))))
                     if self.needs_image && matches!(name, Name::Offer { .. }) =>
                 {
@@ -659,11 +678,12 @@ impl Backend for DatabaseBackend {
     }
 
     fn poll(&mut self, context: &mut Context<'_>) {
-        // After a crash, the log would not know the cluster that the database names.
+        // Wait until the cluster id is durable. Otherwise, after a crash, the database could name a
+        // cluster that the log does not know.
         if !context.is_cluster_durable() {
             return;
         }
-        // A crash may have interrupted a replacement.
+        // A crash may have interrupted a replacement, and left staged files to remove.
         if !self.has_cluster {
             self.has_cluster = true;
             self.keep_staged(context);
@@ -690,7 +710,8 @@ impl WithSessions for DatabaseBackend {
             .map_or(0, |position| position.session_count)
     }
 
-    /// The image is made only when the backup is written, so it may have later entries.
+    /// Returns a writer for a backup. The image is created only when the writer runs, so it may
+    /// contain later entries.
     fn backup(&self, _: LogId) -> StateSnapshot {
         let access = self.read_access();
         let write = self.write_backup.clone().expect("the files are attached");

@@ -1,5 +1,6 @@
-//! The images that this node keeps for other members. It makes one when a member asks, and drops it
-//! when nobody has asked for a while. So there is none while all members are up.
+//! The database images that this node offers to other members. The node creates an image on
+//! request, and drops it when no member has asked for it for a while. So no image exists while all
+//! members are up.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -13,21 +14,24 @@ use crate::manifest::Manifest;
 use crate::objects::{Answer, Name, Offer};
 use crate::records::Position;
 
-/// An image is dropped after this number of election timeouts without a request.
+/// How long an image is kept without a request, in election timeouts.
 const IDLE_TIMEOUTS: u64 = 10;
-/// The most images at a time. A member that needs a newer one waits.
+/// The maximum number of images that are offered at a time. A member that needs a newer image
+/// waits.
 const IMAGES_MAX: usize = 2;
 
-/// An image with its manifest.
+/// An image that is offered to other members, with its manifest.
 pub(crate) struct Offered {
     pub(crate) offer: Offer,
     pub(crate) manifest: Manifest,
     pub(crate) image: Loan<Image>,
-    /// Set when a block cannot be read, or has changed. A member would fail again and again.
+    /// Set when a block cannot be read, or has changed. The image is then dropped, because every
+    /// transfer of it would fail.
     pub(crate) is_spoiled: AtomicBool,
 }
 
-/// An object that a member asks for.
+/// An object that another member fetches: a response to its request for an offer, a manifest, or an
+/// image.
 pub struct Object(pub(crate) Readable);
 
 pub(crate) enum Readable {
@@ -38,17 +42,18 @@ pub(crate) enum Readable {
 
 #[derive(Default)]
 pub(super) struct Offers {
-    /// Each with the time of its last request, in ticks. The newest is the last.
+    /// The offered images, oldest first, each with the tick of its last request.
     images: Vec<(Arc<Offered>, u64)>,
-    /// Whether a member needs a newer one.
+    /// Whether a member has asked for a newer image than any that is offered.
     is_wanted: bool,
     is_preparing: bool,
-    /// After a failure, members are sent elsewhere until this time.
+    /// The tick until which requests for a new image are rejected, after creating one has failed.
     refuses_until: u64,
 }
 
 impl Offers {
-    /// None if this node has no such object. `healthy` is the position of its database.
+    /// Looks up a requested object. Returns `None` if this node does not have it. `healthy` is the
+    /// position of the database, if the database is healthy.
     pub(super) fn object(
         &mut self,
         name: Name,
@@ -76,7 +81,7 @@ impl Offers {
         Some(Object(readable))
     }
 
-    /// Finds the newest image that fits, and keeps it for longer.
+    /// Returns the newest image that matches the predicate, and resets its idle timer.
     fn find(&mut self, fits: impl Fn(&Offer) -> bool, now: u64) -> Option<Arc<Offered>> {
         let mut images = self.images.iter_mut();
         let (offered, asked_at) = images.rfind(|(offered, _)| fits(&offered.offer))?;

@@ -1,7 +1,8 @@
-//! One attempt to replace the database by the image of another member.
+//! One attempt to replace the database with the image of another member.
 //!
 //! ```text
-//! Asking ─► Survey ─► Asking ─► Manifest ─► Plan ─► Blocks ─► Install
+//! Asking ─► HashingLocalFiles ─► Asking ─► FetchingManifest ─► Planning ─► FetchingBlocks
+//!        ─► Installing
 //! ```
 //!
 //! The database stays open until a member has an image. Hashing this node's files may take so long
@@ -18,16 +19,16 @@ use crate::engine::Failure;
 use crate::objects::{Answer, Name, Offer, PIECE_BYTES, block_id};
 use crate::records::Position;
 
-/// For this number of election timeouts, a thread that reads a whole database counts as making
-/// progress, here or on the member. After that, its disk may hang.
+/// How long a thread that reads a whole database counts as making progress, in election timeouts.
+/// This applies both on this node and on the source. After that time, its disk is assumed to hang.
 const READING_TIMEOUTS: u64 = 1800;
 
 pub(super) struct Replacement {
-    /// The image must have this entry.
+    /// The lowest applied index that the image must have.
     needed: Index,
-    /// The first one is the one that is being asked.
+    /// The members that may offer an image. The first of them is currently being asked.
     sources: VecDeque<MemberId>,
-    /// When it was first asked, in ticks.
+    /// When the current source was first asked, in ticks.
     asked_at: Option<u64>,
     /// The members that have not applied the needed entry yet.
     behind: BTreeMap<MemberId, Progress>,
@@ -35,17 +36,17 @@ pub(super) struct Replacement {
     stage: Stage,
 }
 
-/// The last entry that a member has applied, and the time of the question that showed it, in ticks.
+/// A source's applied index, and the tick of the request that first showed that index.
 struct Progress {
     applied: u64,
     since: u64,
 }
 
 enum Stage {
-    /// The next question is due at this time.
+    /// Waits until the given tick before the next request for an offer.
     Pausing(u64),
     Asking(Download),
-    /// Since this time.
+    /// A thread has been hashing the local files since the given tick.
     Surveying(u64),
     Manifest(Offer, Download, Vec<u8>),
     Planning(Offer),
@@ -54,7 +55,7 @@ enum Stage {
         /// The number of blocks that a thread is writing.
         writing: Option<usize>,
     },
-    /// Since this time.
+    /// A thread has been installing the staged files since the given tick.
     Installing(u64),
 }
 
@@ -70,13 +71,13 @@ impl Replacement {
         }
     }
 
-    /// Whether a thread was told to close the database.
+    /// Whether this attempt has started the job that closes the database.
     pub(super) fn has_closed(&self) -> bool {
         self.has_closed
     }
 
-    /// The node needs a later entry by now. An attempt that has closed the database goes on,
-    /// because the next one is much shorter then.
+    /// Increases the index that the image must have applied. An attempt that has already closed the
+    /// database keeps its index and continues, because that makes the next attempt much shorter.
     pub(super) fn require(&mut self, needed: Index) {
         if !self.has_closed {
             self.needed = self.needed.max(needed);
@@ -94,9 +95,10 @@ impl Replacement {
         }
     }
 
-    /// Uses the blocks that have arrived. `may_close` says that no batch is running. `steps` rises
-    /// while the attempt waits for a member or a thread that is at work. `unfit` has the members
-    /// that have answered [`Answer::Unfit`], and offered no image since.
+    /// Advances the attempt with the blocks that have arrived. `may_close` says that no batch is
+    /// running. `progress_counter` increases while the attempt waits for a member or a thread that
+    /// is at work. `unhealthy_members` has the members that have responded with [`Answer::Unfit`],
+    /// and have offered no image since.
     pub(super) fn poll(
         &mut self,
         may_close: bool,
@@ -173,7 +175,7 @@ impl Replacement {
     fn note_progress(&mut self, answer: Option<Answer>) {
         let applied = match answer {
             Some(Answer::Behind(applied)) => applied,
-            // It may be about to open its database.
+            // A silent member may be about to open its database, so it counts as behind.
             None => 0,
             Some(_) => return,
         };
@@ -186,10 +188,12 @@ impl Replacement {
         }
     }
 
-    /// For how long the asked member has been behind without applying an entry.
+    /// Returns for how many ticks the current source has been behind without applying an entry.
     fn stalled_ticks(&self, now: u64) -> u64 {
         let progress = self.behind.get(&self.asked());
-        now - progress.expect("its answer was noted").since
+        now - progress
+            .expect("the response of the member was recorded")
+            .since
     }
 
     fn note_fitness(&self, answer: Option<Answer>, unfit: &mut BTreeSet<MemberId>) {
@@ -201,12 +205,13 @@ impl Replacement {
             Some(Answer::Preparing | Answer::Ready(_)) => {
                 unfit.remove(&source);
             }
-            // An unfit member answers like this between its own attempts to get an image.
+            // An unhealthy member also responds like this between its own attempts to get an image.
             Some(Answer::Behind(_)) | None => {}
         }
     }
 
-    /// `answer` is none if the member is silent, or has no image.
+    /// Chooses the next stage after a request for an offer. `response` is `None` if the member is
+    /// silent, or has no image.
     fn on_answer(
         &mut self,
         answer: Option<Answer>,
@@ -230,8 +235,8 @@ impl Replacement {
                 Stage::Surveying(now)
             }
             Some(Answer::Ready(_) | Answer::Preparing) if now < gives_up_at => pause,
-            // Under load, each follower is behind its leader. Giving up on one that catches up would
-            // let a damaged database serve reads.
+            // Under load, each follower is behind its leader. Giving up on a member that is
+            // catching up would let a corrupt database serve reads.
             Some(Answer::Behind(_)) | None
                 if self.stalled_ticks(now) < context.repair_timeout_ticks() =>
             {
@@ -248,7 +253,7 @@ impl Replacement {
         Ok(())
     }
 
-    /// Passes the result of a step. Returns the position of the new database after the last one.
+    /// Handles the result of a step. Returns the position of the new database after the last step.
     pub(super) fn on_step(&mut self, done: StepDone) -> Result<Option<Position>, Failure> {
         match (&mut self.stage, done) {
             (Stage::Surveying(_), StepDone::Surveyed) => self.stage = Stage::Pausing(0),
@@ -268,7 +273,7 @@ impl Replacement {
         Ok(None)
     }
 
-    /// Begins to fetch blocks from the present source.
+    /// Begins to fetch blocks from the current source. Fails if no source is left.
     fn fetch(
         &self,
         name: Name,

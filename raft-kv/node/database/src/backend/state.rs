@@ -19,20 +19,20 @@ pub(super) enum DatabaseState {
 /// What an open database can do. Each level can do everything that the levels before it can.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Fitness {
-    /// The database lacks entries that the replica has passed, or its [damage](crate::damage)
+    /// The database is behind the replica's applied index, or its [corruption](crate::damage)
     /// allows no reads.
     Unreadable,
-    /// The database is damaged, and serves only reads.
+    /// The database is corrupt, and serves only reads.
     ReadOnly,
-    /// The database is damaged, but applies commands because no member has an intact database.
+    /// The database is corrupt, but applies commands because no member has an intact database.
     Degraded,
-    /// The database has no known damage, so other members may copy it.
+    /// The database has no known corruption, so other members may copy it.
     Healthy,
 }
 
 impl DatabaseState {
-    /// The state at a position that a thread has reported; closed without one. An open database is
-    /// unreadable until the backend has determined its fitness.
+    /// Returns `Open` at the position that a thread has reported, or `Closed` for `None`. An open
+    /// database is unreadable until the backend has determined its health.
     pub(super) fn at(position: Option<Position>) -> Self {
         match position {
             Some(position) => Self::Open {
@@ -53,12 +53,12 @@ impl DatabaseState {
         self.position_if(Fitness::Degraded)
     }
 
-    /// The position of the database, if it has no known damage.
+    /// The position of the database, if it has no known corruption.
     pub(super) fn healthy(self) -> Option<Position> {
         self.position_if(Fitness::Healthy)
     }
 
-    /// The position of the database, if it is open and has at least this fitness.
+    /// The position of the database, if it is open and has at least the `required` health.
     fn position_if(self, required: Fitness) -> Option<Position> {
         match self {
             Self::Open { position, fitness } if fitness >= required => Some(position),
@@ -83,10 +83,10 @@ impl DatabaseState {
     }
 }
 
-/// The work that gives the database the state that the replica needs. Each task begins and ends in
-/// `Idle`. A writable database goes on applying entries meanwhile.
+/// The running task that brings the database to the state that the replica needs. Each task begins
+/// and ends in `Idle`. A writable database keeps applying entries meanwhile.
 pub(super) enum Task {
-    /// Nothing is needed, or the backend pauses after a failure.
+    /// No task is needed, or the backend backs off after a failure.
     Idle,
     /// A thread opens the closed database.
     Opening,

@@ -1,27 +1,29 @@
-//! The directories of the database in the data directory.
+//! The database's subdirectories in the data directory, and the crash-safe replacement of its
+//! files.
 //!
 //! | name | content |
 //! | --- | --- |
 //! | `database` | the files of the engine |
-//! | `database.staged` | other files for it that are not complete yet; empty or absent most of the time |
-//! | `database.complete` | such files that are durable and verified, while they replace the old ones |
-//! | `database.trial` | a copy of an image, while the node tries whether a backup would restore |
+//! | `database.staged` | incomplete files that will replace the database; usually empty or absent |
+//! | `database.complete` | durable and verified new files, while they replace the old ones |
+//! | `database.trial` | a copy of an image, while the node tests that a backup would restore |
 //!
-//! The rename to `database.complete` decides: a start that finds this directory finishes the
-//! replacement. So the engine never opens a mix of old and new files.
+//! The rename to `database.complete` is the commit point: a node that finds this directory at
+//! startup finishes the replacement. So the engine never opens a mix of old and new files.
 
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 
 use raft_log::Files;
 
-/// This empty file is among the staged ones while they are synced. If it is found later, a sync may
-/// have failed, and the cache may show what the disk lacks.
+/// The name of an empty marker file that exists among the staged files while they are synced. If it
+/// is found later, a sync may have failed, and the page cache may show data that the disk lacks.
 pub(super) const SYNC_MARK: &str = "raft-sync-in-progress";
 
 /// The name of the subdirectory of the data directory that holds the storage engine's files.
 pub const DATABASE_DIR: &str = "database";
 
+/// The paths of the database's subdirectories, with the file system that they are on.
 #[derive(Clone, Debug)]
 pub(super) struct Folder<F> {
     pub(super) files: F,
@@ -44,7 +46,7 @@ impl<F: Files> Folder<F> {
         }
     }
 
-    /// The names in a directory, sorted. It has none if it does not exist.
+    /// Returns the sorted file names in a directory. A missing directory counts as empty.
     pub(super) fn list(&self, dir: &Path) -> io::Result<Vec<String>> {
         match self.files.list(dir) {
             Ok(mut names) => {
@@ -58,7 +60,7 @@ impl<F: Files> Folder<F> {
 
     pub(super) fn remove_files(&self, dir: &Path) -> io::Result<()> {
         let mut names = self.list(dir)?;
-        // The mark must outlast the files that it is about.
+        // Remove the sync marker last, because it must outlast the files that it refers to.
         names.sort_by_key(|name| name == SYNC_MARK);
         for name in names {
             self.files.remove(&dir.join(name))?;
@@ -72,20 +74,20 @@ impl<F: Files> Folder<F> {
         self.remove_files(&self.staged)
     }
 
-    /// Decides that the staged files replace the database. Their content must be durable, and the
-    /// engine must have closed both.
+    /// Commits the replacement of the database with the staged files. Their content must be
+    /// durable, and the engine must have closed both databases.
     pub(super) fn commit_staged(&self) -> io::Result<()> {
         self.files.sync_dir(&self.staged)?;
         self.files.rename(&self.staged, &self.complete)
     }
 
-    /// Finishes a replacement that is decided. Returns whether there was one.
+    /// Finishes a committed replacement of the database. Returns whether there was one.
     pub(super) fn finish_replacement(&self) -> io::Result<bool> {
         if self.list(&self.complete)?.is_empty() {
             return Ok(false);
         }
 
-        // The decision has to be durable before the first old file is gone.
+        // The committing rename must be durable before the first old file is removed.
         self.files.sync_dir(&self.data_dir)?;
         self.files.create_dir(&self.current)?;
         self.remove_files(&self.current)?;

@@ -1,4 +1,4 @@
-//! The files of the database in a data directory: opens, creates, restores and checks them.
+//! The database's files in a data directory: opens, creates, restores and scrubs them.
 
 mod folder;
 mod staging;
@@ -27,7 +27,7 @@ use folder::Folder;
 use trial::Trials;
 pub use worker::DatabaseWorker;
 
-/// The database in an open data directory.
+/// The files of the database in an open data directory.
 #[derive(Clone, Debug)]
 pub struct DatabaseFiles<F> {
     folder: Folder<F>,
@@ -37,13 +37,14 @@ pub struct DatabaseFiles<F> {
 }
 
 impl<F: Files> DatabaseFiles<F> {
-    /// Opens the database, or creates it. `cluster` is the one that the log belongs to.
+    /// Opens the database, or creates it. `cluster` is the cluster that the log belongs to.
     fn open_database(&self, cluster: Option<ClusterId>) -> Result<Position, Failure> {
         let Self { folder, host, .. } = self;
         let open = || {
             self.finish_replacement()?;
 
-            // Staged like any other, so that a database without records is never one of ours.
+            // A new database is staged first, like a fetched one. So a database without metadata
+            // records was never created by a node.
             if folder.list(&folder.current)?.is_empty() {
                 folder.clear_staged()?;
                 host.create(&folder.staged)?;
@@ -56,7 +57,7 @@ impl<F: Files> DatabaseFiles<F> {
         open().map_err(|failure| failure.during(format_args!("cannot open the database in {path}")))
     }
 
-    /// Reads the whole database of the node. The host notes damage.
+    /// Scans the node's whole database. The host records any corruption that the scan finds.
     fn scan(&self, is_cancelled: &dyn Fn() -> bool) -> Result<(), Failure> {
         let scan = self.host.begin_scan()?;
         self.host.finish_scan(scan, is_cancelled).map(drop)
@@ -74,8 +75,8 @@ impl<F: Files> DatabaseFiles<F> {
         Ok(())
     }
 
-    /// Replaces the database by the one in a backup. It continues after the entry `at` of a new
-    /// cluster.
+    /// Replaces the database with the image in a backup. The restored database continues after the
+    /// entry `at` of a new cluster.
     fn restore(&self, at: LogId, from: &mut dyn Read) -> Result<(), Failure> {
         let Self { folder, host, .. } = self;
         let files = read_file_list(at, from)?;
@@ -98,7 +99,7 @@ impl<F: Files> BackendFiles<F> for DatabaseFiles<F> {
 
     const KIND: StateKind = StateKind::Database;
 
-    /// The database itself is opened when it is known which cluster it must belong to.
+    /// Sets up the paths only. `attach` opens the database, once the cluster of the log is known.
     fn open(
         files: F,
         dir: &Path,
@@ -137,11 +138,11 @@ impl<F: Files> BackendFiles<F> for DatabaseFiles<F> {
                     source: failure.into(),
                 });
             }
-            // The log runs meanwhile. The node waits for space, or fetches another database.
+            // The node starts without its database, and waits for free space or fetches an image.
             Err(failure) => warn!("{}", failure.why),
         }
 
-        // A crash may have interrupted a backup.
+        // A crash during a backup may have left the copy for a trial restore.
         self.remove_trial();
         let files = self.clone();
         backend.write_backup = Some(Arc::new(move |needed, out| files.write_backup(needed, out)));
@@ -150,17 +151,17 @@ impl<F: Files> BackendFiles<F> for DatabaseFiles<F> {
         Ok(())
     }
 
-    /// The scan does not keep to the pace of the check. While it runs, most engines cannot reuse
-    /// the space of old pages.
+    /// Scrubs the database with a full scan. The scan ignores the scrub's rate limit, because most
+    /// engines cannot reuse the space of old pages while a scan runs.
     fn check(&self, (): &(), depth: CheckDepth<'_>) {
-        // Only the engine knows which names it needs.
+        // Only the storage engine knows which files must exist.
         let CheckDepth::Content(progress) = depth else {
             return;
         };
 
         match self.scan(&|| false) {
             Ok(()) => progress.add_files(1),
-            // The backend learns of damage from the host.
+            // The backend learns of corruption from the host.
             Err(failure) => warn!(error = failure.why, "cannot check the database"),
         }
     }

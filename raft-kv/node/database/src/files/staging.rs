@@ -15,13 +15,14 @@ use crate::backup::CHUNK_BYTES;
 use crate::image::read_exact_at;
 use crate::manifest::{BLOCKS_MAX, FileEntry, Hash, Manifest, Place, hash, invalid};
 
-/// The blocks that this node has.
+/// The hashes of the blocks in this node's old and staged database files, which need not be
+/// fetched.
 pub(super) struct Survey {
-    /// The names of the files of the database.
+    /// The file names of the old database.
     old_files: Vec<String>,
-    /// Their blocks, sorted by hash.
+    /// The blocks of the old database's files, sorted by hash.
     old_blocks: Vec<OldBlock>,
-    /// The size and the hashes of each staged file.
+    /// The size and the block hashes of each staged file, by file name.
     staged: BTreeMap<String, (u64, Vec<Option<Hash>>)>,
     block_bytes: u64,
 }
@@ -30,12 +31,12 @@ pub(super) struct Survey {
 struct OldBlock {
     hash: Hash,
     file: u32,
-    /// The position in that file, in blocks.
+    /// The offset of the block in its file, in blocks.
     number: u32,
 }
 
 impl Survey {
-    /// Reads all files. What cannot be read counts as missing.
+    /// Reads and hashes the old and the staged files. Unreadable blocks count as missing.
     pub(super) fn take<F: Files>(
         folder: &Folder<F>,
         block_bytes: u64,
@@ -81,8 +82,8 @@ impl Survey {
             .filter(|block| block.hash == *hash)
     }
 
-    /// The hashes of the staged file for an entry. None if it has to be created again: it is too
-    /// long, or has a bad sector.
+    /// Returns the block hashes of the staged file for `entry`. Returns `None` if the file has to
+    /// be created again: it is missing, too long, or has a bad sector.
     fn staged_hashes(&self, entry: &FileEntry) -> Option<&[Option<Hash>]> {
         let (bytes, hashes) = self.staged.get(&entry.name)?;
         let is_readable = hashes.iter().all(Option::is_some);
@@ -125,17 +126,17 @@ pub(super) struct Staging<F: Files> {
     folder: Folder<F>,
     manifest: Manifest,
     survey: Survey,
-    /// The numbers of the blocks that are copied from the old files at the end. So the member can
-    /// drop its image before.
+    /// The numbers of the blocks to copy from the old files. They are copied last, so that the
+    /// source can drop its image earlier.
     to_copy: Vec<u32>,
-    /// The open file, with its position in the manifest.
+    /// The staged file that is being written, with its index in the manifest's file list.
     open: Option<(usize, F::Handle)>,
-    /// Blocks that follow each other in that file, and are not written yet, with their offset.
+    /// The write buffer of the open file: a file offset, and consecutive blocks to write there.
     buffer: (u64, Vec<u8>),
 }
 
 impl<F: Files> Staging<F> {
-    /// Creates the files. Returns the numbers of the blocks that have to be fetched.
+    /// Creates the staged files. Also returns the numbers of the blocks that have to be fetched.
     pub(super) fn begin(
         folder: &Folder<F>,
         survey: Survey,
@@ -157,7 +158,9 @@ impl<F: Files> Staging<F> {
         let mut to_copy = Vec::new();
         let mut to_fetch = Vec::new();
         for number in 0..manifest.block_count() {
-            let (place, hash) = manifest.block(number).expect("the manifest has counted it");
+            let (place, hash) = manifest
+                .block(number)
+                .expect("the manifest has each block below its count");
             let entry = manifest.files.get(place.file);
             let hashes = survey.staged_hashes(entry.expect("each block is in a file"));
             let position = (place.offset / survey.block_bytes) as usize;
@@ -184,7 +187,7 @@ impl<F: Files> Staging<F> {
         Ok((staging, to_fetch))
     }
 
-    /// Writes blocks that the member has sent.
+    /// Verifies and writes blocks that the source has sent.
     pub(super) fn write(&mut self, blocks: &[Block]) -> io::Result<()> {
         for Block { id, content } in blocks {
             self.put(id.major, content)?;
@@ -199,7 +202,10 @@ impl<F: Files> Staging<F> {
         for number in std::mem::take(&mut self.to_copy) {
             check(is_cancelled)?;
             let (place, hash) = self.block(number.into())?;
-            let old = self.survey.old_block(&hash).expect("the plan has found it");
+            let old = self
+                .survey
+                .old_block(&hash)
+                .expect("only blocks that the old files have are copied");
 
             let (_, file) = match source.take_if(|(file, _)| *file == old.file) {
                 Some(same) => source.insert(same),
@@ -226,7 +232,7 @@ impl<F: Files> Staging<F> {
         let path = self
             .folder
             .current
-            .join(name.expect("the survey has numbered the files"));
+            .join(name.expect("each old block refers to a listed file"));
         self.folder.files.open_read(&path)
     }
 
@@ -235,7 +241,7 @@ impl<F: Files> Staging<F> {
         block.ok_or_else(|| invalid(format_args!("the image has no block {number}")))
     }
 
-    /// Verifies a block, and writes it together with its neighbours.
+    /// Verifies a block against the manifest, and buffers it to be written with adjacent blocks.
     fn put(&mut self, number: u64, content: &[u8]) -> io::Result<()> {
         let (place, expected) = self.block(number)?;
         if content.len() != place.length || hash(content) != expected {
@@ -256,8 +262,11 @@ impl<F: Files> Staging<F> {
         }
 
         if !is_same_file {
-            let entry = self.manifest.files.get(place.file);
-            let entry = entry.expect("each block is in a file");
+            let entry = self
+                .manifest
+                .files
+                .get(place.file)
+                .expect("each block is in a file");
             let handle = self
                 .folder
                 .files
@@ -302,9 +311,12 @@ mod tests {
 
     const BLOCK_BYTES: usize = 4096;
 
-    /// Each letter is a block that is full of it.
+    /// Returns file content with one block for each letter, filled with that letter.
     fn content(letters: &str) -> Vec<u8> {
-        letters.bytes().flat_map(|it| [it; BLOCK_BYTES]).collect()
+        letters
+            .bytes()
+            .flat_map(|letter| [letter; BLOCK_BYTES])
+            .collect()
     }
 
     /// A data directory that receives an image.
@@ -346,7 +358,9 @@ mod tests {
 
         fn blocks(&self, numbers: &[u32]) -> Vec<Block> {
             let files = self.image.iter();
-            let all: Vec<_> = files.flat_map(|(_, it)| it.chunks(BLOCK_BYTES)).collect();
+            let all: Vec<_> = files
+                .flat_map(|(_, bytes)| bytes.chunks(BLOCK_BYTES))
+                .collect();
             let block = |&number: &u32| Block {
                 id: block_id(number.into()),
                 content: all[number as usize].to_vec().into(),
@@ -354,7 +368,8 @@ mod tests {
             numbers.iter().map(block).collect()
         }
 
-        /// Runs a whole attempt, and checks its result. Returns the blocks that it has fetched.
+        /// Stages the whole image, and checks the staged files. Returns the numbers of the fetched
+        /// blocks.
         fn receive(&self) -> Vec<u32> {
             let (mut staging, missing) = self.begin();
             staging.write(&self.blocks(&missing)).unwrap();
@@ -397,7 +412,7 @@ mod tests {
         assert_eq!(receiver.receive(), [0; 0]);
     }
 
-    /// The node was killed before it could remove them.
+    /// The node is killed after a failed sync, before it can remove the staged files.
     #[test]
     fn blocks_whose_sync_may_have_failed_are_fetched_again() {
         let receiver = Receiver::new("", &[("a", "AB")]);

@@ -1,7 +1,8 @@
-//! Restores an image on trial, before it becomes a backup.
+//! The trial restore, which verifies a copy of an image before the image is written to a backup.
 //!
-//! Only the engine can tell whether files are intact, and the client of a backup has none. The open
-//! database proves less: its cache hides damage, and its image may lack a file.
+//! Only the storage engine can tell whether files are intact, and the client of a backup has no
+//! engine. Scanning the open database proves less: its cache hides corruption, and its image may
+//! lack a file.
 
 use std::cell::RefCell;
 use std::io::{self, Write};
@@ -24,26 +25,29 @@ use crate::loan::Loan;
 use crate::manifest::{Hash, hash};
 use crate::{Fault, Image};
 
-/// A trial leaves as much free space as it takes, but no more than this.
+/// The cap on the free space that a trial restore leaves in reserve. Below the cap, the reserve
+/// equals the size of the copy.
 const RESERVE_BYTES_MAX: u64 = 256 << 20;
-/// How often a backup that waits looks at the trial before it.
+/// How often a waiting backup checks whether the running trial restore has progressed or ended.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// What the backups of a node share. One of them is on trial at a time.
+/// The state that the backups of a node share, so that only one trial restore runs at a time.
 #[derive(Debug)]
 pub(super) struct Trials {
     turn: Mutex<()>,
-    /// Rises while a trial makes progress.
+    /// A counter that increases while a trial restore makes progress.
     steps: AtomicU64,
-    /// For [`Location::Temporary`]. Its name is the same after a crash, so the next start finds it.
+    /// The directory for [`Location::Temporary`]. Its name is the same after a crash, so the next
+    /// start finds it.
     temporary: PathBuf,
 }
 
-/// Where the copy goes.
+/// Where a trial restore puts its copy of the image.
 #[derive(Debug, PartialEq, Eq)]
 enum Location {
     DataDirectory,
-    /// A full disk is a good reason for a backup. Then the copy goes to the temporary files.
+    /// The system's temporary directory, for a data disk that lacks space. A full disk is a common
+    /// reason to take a backup.
     Temporary,
 }
 
@@ -56,7 +60,8 @@ impl Trials {
         }
     }
 
-    /// The progress of the trial before counts as that of this backup. If it hangs, both time out.
+    /// Waits until no other trial restore runs. The progress of the running trial counts as
+    /// progress of this backup, so if that trial hangs, both time out.
     fn wait_for_turn(&self, out: &mut dyn Write) -> io::Result<MutexGuard<'_, ()>> {
         loop {
             match self.turn.try_lock() {
@@ -75,7 +80,8 @@ impl Trials {
 }
 
 impl Location {
-    /// Chooses by the free space of both, where that is known.
+    /// Chooses where to copy an image of `bytes` bytes, by the known free space of the data
+    /// directory and of the temporary directory.
     fn choose(bytes: u64, in_data: Option<u64>, in_temporary: Option<u64>) -> io::Result<Self> {
         let needed = bytes + bytes.min(RESERVE_BYTES_MAX);
         if in_data.is_none_or(|free| free >= needed) {
@@ -94,7 +100,8 @@ impl Location {
 }
 
 impl<F: Files> DatabaseFiles<F> {
-    /// Writes the state for a backup, with at least the entry `needed`, if it would restore.
+    /// Writes the state for a backup, with at least `needed_index` applied, after a trial restore
+    /// has verified the image.
     pub(super) fn write_backup(&self, needed: Index, out: &mut dyn Write) -> io::Result<()> {
         let turn = self.trials.wait_for_turn(out)?;
         out.flush()?;
@@ -132,7 +139,8 @@ impl<F: Files> DatabaseFiles<F> {
         match Location::choose(bytes, in_data, free_bytes(&env::temp_dir()))? {
             Location::DataDirectory => Ok(self.folder.trial.clone()),
             Location::Temporary => {
-                // This fails if another user has taken the name. The inner directory is private.
+                // Creating the directory fails if another user has taken its name. The inner
+                // directory is private.
                 let outer = &self.trials.temporary;
                 fs::create_dir(outer).map_err(|error| {
                     io::Error::other(format!("cannot create {}: {error}", outer.display()))
@@ -142,7 +150,7 @@ impl<F: Files> DatabaseFiles<F> {
         }
     }
 
-    /// Returns the hash of each chunk.
+    /// Copies the files of an image into `dir`. Returns the hash of each chunk.
     fn copy_image(
         &self,
         image: &Loan<Image>,
@@ -180,7 +188,8 @@ impl<F: Files> DatabaseFiles<F> {
     ) -> Result<(), Failure> {
         match self.read_copy(dir, applied, is_cancelled) {
             Err(failure) if failure.fault == Fault::Damaged => {
-                // If the database is damaged too, the host notes that, and the node replaces it.
+                // If the live database is corrupt too, the host records that, and the node replaces
+                // the database.
                 let _ = self.scan(is_cancelled);
                 Err(Failure::damaged(format_args!(
                     "it would not restore: {}; transfer leadership, and try again",
@@ -199,7 +208,7 @@ impl<F: Files> DatabaseFiles<F> {
     ) -> Result<(), Failure> {
         let mut copy = self.host.load(dir)?;
 
-        // An engine takes a damaged journal for a crash, and drops the rest of it.
+        // An engine treats a corrupt journal as the result of a crash, and drops the rest of it.
         let found = copy.ledger.position().applied;
         if found != applied {
             return Err(Failure::damaged(format_args!(
@@ -209,7 +218,8 @@ impl<F: Files> DatabaseFiles<F> {
         copy.scan(is_cancelled)
     }
 
-    /// Removes the copy, wherever it is.
+    /// Removes the copy of a trial restore, from both the data directory and the temporary
+    /// directory.
     pub(super) fn remove_trial(&self) {
         let report = |dir: &Path, removed: io::Result<()>| {
             if let Err(error) = removed {

@@ -1,4 +1,4 @@
-//! Does the jobs of the backend.
+//! `DatabaseWorker`: runs the backend's jobs, such as applying a batch or replacing the database.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -28,10 +28,11 @@ use crate::objects::{Offer, PIECE_BYTES};
 use crate::records::Position;
 use crate::{DatabaseBackend, Fault, Job, JobResult, Object};
 
-/// Works on the database, on one thread. The database is closed when any worker is dropped.
+/// Runs the database jobs of one thread. The database is closed when any worker is dropped.
 pub struct DatabaseWorker<F: Files> {
     data: DatabaseFiles<F>,
-    /// What the steps of a replacement pass on. They all run on one thread.
+    /// The block hashes of the local files, kept between the steps of a replacement. All steps run
+    /// on one thread.
     survey: Option<Survey>,
     staging: Option<Staging<F>>,
 }
@@ -84,11 +85,11 @@ impl<F: Files> DatabaseWorker<F> {
             Some(Ok(applied)) => return Ok(Done::Applied(Box::new(applied))),
             Some(Err(failure)) => match failure.fault {
                 Fault::Full => Some(failure),
-                // The host has noted it.
+                // The host has recorded the corruption.
                 Fault::Damaged => None,
                 Fault::Other => return Err(Fatal::Database(failure.why)),
             },
-            // The database is closed, or was damaged before.
+            // The database is closed, or was already known to be corrupt.
             None => None,
         };
 
@@ -106,7 +107,8 @@ impl<F: Files> DatabaseWorker<F> {
     fn open(&mut self, cluster: ClusterId) -> Result<Result<Position, Failure>, Fatal> {
         let opened = self.data.open_database(Some(cluster));
 
-        // Damage can cause any error, and another member may still replace the files.
+        // Corruption can cause any error, so do not stop: another member's image may still replace
+        // the files.
         let host = &self.data.host;
         if let (Err(failure), Some(damage)) = (&opened, host.damage())
             && failure.fault == Fault::Other
@@ -116,7 +118,10 @@ impl<F: Files> DatabaseWorker<F> {
         }
 
         let opened = unless_fatal(opened)?;
-        if opened.as_ref().is_err_and(|it| it.fault == Fault::Full) {
+        if opened
+            .as_ref()
+            .is_err_and(|failure| failure.fault == Fault::Full)
+        {
             self.remove_staged();
         }
         Ok(opened)
@@ -158,7 +163,7 @@ impl<F: Files> DatabaseWorker<F> {
         })
     }
 
-    /// Does a step of a replacement. If it fails, the staged files may serve the next attempt.
+    /// Runs a step of a replacement. After a failure, the next attempt may reuse the staged files.
     fn replace(
         &mut self,
         step: Step,
@@ -168,8 +173,8 @@ impl<F: Files> DatabaseWorker<F> {
         self.step(step, is_cancelled).inspect_err(|failure| {
             warn!(error = failure.why, "cannot replace the database");
 
-            // After a failed sync, the cache may show what the disk lacks. On a full disk, the log
-            // needs the space.
+            // After a failed sync, the page cache may show data that the disk lacks. On a full
+            // disk, the log needs the space.
             if (syncs && !is_cancelled()) || failure.fault == Fault::Full {
                 self.remove_staged();
             }
@@ -246,7 +251,7 @@ impl<F: Files> DatabaseWorker<F> {
                 found.applied, found.cluster
             ))));
         }
-        // Otherwise, damage would spread.
+        // Verify the image, so that corruption does not spread between members.
         store.verify(is_cancelled).map_err(of_image)?;
         drop(store);
 
@@ -257,7 +262,8 @@ impl<F: Files> DatabaseWorker<F> {
     }
 }
 
-/// Returns whether the image has this block, as its manifest describes it.
+/// Reads a block of an offered image into `out`. Returns false if the block cannot be read, or does
+/// not match the manifest.
 fn read_block(offered: &Offered, number: u64, out: &mut Vec<u8>) -> bool {
     let Some((place, expected)) = offered.manifest.block(number) else {
         return false;
@@ -305,7 +311,7 @@ impl<F: Files> BackendWorker<DatabaseBackend, F> for DatabaseWorker<F> {
         (): (),
         is_cancelled: &dyn Fn() -> bool,
     ) -> Result<FinishedSnapshot, TakeError<JobResult>> {
-        // After the compaction, only the database has these entries.
+        // Sync first: after log compaction, only the database has the effects of these entries.
         let last = head.snapshot.last;
         let synced = self.sync(last.index).map_err(TakeError::Fatal)?;
         synced.map_err(|failure| TakeError::Io(failure.into()))?;
@@ -318,7 +324,7 @@ impl<F: Files> BackendWorker<DatabaseBackend, F> for DatabaseWorker<F> {
         finished.map_err(TakeError::Io)
     }
 
-    /// Any newer image serves a snapshot too.
+    /// Does nothing: a snapshot needs no particular image, because any newer image can replace it.
     fn hold(&mut self, _: &BTreeSet<SnapshotFile>) {}
 
     fn read_blocks(&self, request: &FetchRequest, Object(object): Object) -> Bytes {
@@ -338,7 +344,8 @@ impl<F: Files> BackendWorker<DatabaseBackend, F> for DatabaseWorker<F> {
 }
 
 impl<F: Files> Drop for DatabaseWorker<F> {
-    /// The node is stopping. Another one may open the files as soon as it has unlocked the directory.
+    /// Closes the database when the node stops. Another node may open the files as soon as this
+    /// node has unlocked the directory.
     fn drop(&mut self) {
         self.data.host.close();
     }

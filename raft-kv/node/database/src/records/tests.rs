@@ -1,4 +1,4 @@
-//! A ledger whose records are in a map.
+//! Tests of the node's metadata records, with a map in place of the database.
 
 use std::collections::BTreeMap;
 
@@ -23,7 +23,7 @@ fn supporting(cluster: u16) -> FormatVersions {
     }
 }
 
-/// The first command of a session.
+/// Encodes the first command of a client session.
 fn command_of(session: SessionId) -> Bytes {
     let command = Bytes::from_static(b"do");
     encode_command(&LogCommand {
@@ -37,14 +37,14 @@ fn command_of(session: SessionId) -> Bytes {
     })
 }
 
-/// Applies the next entry, in term 3. The database would return this output.
+/// Applies `payload` as the next entry, in term 3. The simulated database returns `output`.
 fn apply(ledger: &mut Ledger, payload: &Bytes, output: &'static str) -> EntryReply {
     let at = LogId::new(ledger.applied.index.0 + 1, 3);
     let reply = ledger.apply(at, payload, &mut |_| Some(output.into()));
     reply.unwrap().unwrap()
 }
 
-/// Stores the changes, and returns their keys.
+/// Writes the changed records to the map, and returns their keys.
 fn store(ledger: &mut Ledger, records: &mut Records) -> Vec<u64> {
     let mut keys = Vec::new();
     for Record { key, value } in ledger.changed_records(CLUSTER) {
@@ -57,7 +57,7 @@ fn store(ledger: &mut Ledger, records: &mut Records) -> Vec<u64> {
     keys
 }
 
-/// The sessions 1 and 2, of which the first has applied a command.
+/// Returns metadata and its records with sessions 1 and 2. Session 1 has applied a command.
 fn sample() -> (Ledger, Records) {
     let mut ledger = Ledger::new(supporting(2));
     ledger.set_owner(Incarnation(7));
@@ -71,7 +71,7 @@ fn sample() -> (Ledger, Records) {
     (ledger, records)
 }
 
-/// A database may return its records in any order.
+/// Loads the records in reverse order, because a database may return them in any order.
 fn load(records: &Records, version_max: u16) -> Result<Ledger, Failure> {
     Ledger::load(
         records.clone().into_iter().rev().collect(),
@@ -83,7 +83,7 @@ fn fault_of(records: &Records) -> Option<Fault> {
     load(records, 2).err().map(|failure| failure.fault)
 }
 
-/// Changes the fields of the head, and gives it the right checksum.
+/// Returns a copy of the records with a modified head, which has a valid checksum.
 fn with_head(records: &Records, change: impl FnOnce(&mut Vec<u8>)) -> Records {
     let mut records = records.clone();
     let head = records.get_mut(&HEAD_KEY).unwrap();
@@ -229,7 +229,7 @@ fn the_records_of_a_newer_release_are_refused_and_not_replaced() {
     let (mut ledger, mut records) = sample();
     let newer_format = with_head(&records, |head| head[0] = u8::MAX);
     assert_eq!(fault_of(&newer_format), Some(Fault::Other));
-    // An export must not take it for the database of no node.
+    // An export must not mistake these records for a database that no node has written.
     assert!(crate::offline::last_applied(newer_format.into_iter().collect()).is_err());
 
     apply(&mut ledger, &raise_command(1, 2), "");

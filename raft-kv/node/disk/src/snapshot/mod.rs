@@ -1,7 +1,7 @@
-//! Snapshot files: writes, receives and restores them.
+//! Writes, receives and restores snapshot files.
 //!
-//! These functions may wait for the disk, so a [`Worker`](crate::Worker) runs them on another
-//! thread. The replica decides when to take, send and install a snapshot.
+//! These functions block on disk I/O, so a [`Worker`](crate::Worker) runs them on another thread.
+//! The replica decides when to take, send and install a snapshot.
 
 mod receive;
 
@@ -16,8 +16,9 @@ use raft_node_replica::{Backend, panic_message};
 use crate::{BackendFiles, LoadError, StateReader, StateSource};
 pub(crate) use receive::Receiver;
 
-/// Creates the snapshot at an entry, and lets a function write its payload. The file has its space
-/// when this returns, but is not durable. Ends early with an error if `is_cancelled` returns true.
+/// Creates a draft of the snapshot at `last`, whose payload `write` writes. The file has its disk
+/// space when this returns, but is not durable. Ends early with an error if `is_cancelled` returns
+/// true.
 pub fn write_draft<F: Files>(
     snapshots: &Snapshots<F>,
     last: LogId,
@@ -133,7 +134,7 @@ pub fn restore<D: BackendFiles<F>, F: Files>(
     };
     catch_panic(|| data.load(from, state))?;
 
-    // The rest would be missing in the state, so this node would differ from the others.
+    // Unread bytes would be missing from the state, so this replica would diverge.
     let left = io::copy(&mut reader.by_ref().take(1), &mut io::sink())?;
     if left > 0 {
         let what = "the state machine did not read its whole snapshot";

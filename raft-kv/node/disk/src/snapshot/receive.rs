@@ -12,11 +12,11 @@ use raft_node_replica::fetch::Block;
 use super::check_head;
 use crate::is_full;
 
-/// The snapshot that is being received.
+/// Writes the file of a snapshot that this node receives, block by block.
 pub(crate) struct Receiver<F: Files> {
     snapshots: Snapshots<F>,
     draft: Option<SnapshotReceiver<F>>,
-    /// Set when the whole file has arrived.
+    /// The head of the snapshot, once the whole file has arrived.
     head: Option<SnapshotHead>,
 }
 
@@ -77,7 +77,7 @@ impl<F: Files> Receiver<F> {
         Ok(Written::Complete { parts })
     }
 
-    /// Makes the file durable, and gives it its name.
+    /// Makes the received snapshot durable, and gives the file its final name.
     pub(crate) fn finish(&mut self) -> Written {
         let complete = self.draft.take().zip(self.head.take());
         let (draft, head) = complete.expect("only a complete file is finished");
@@ -88,7 +88,7 @@ impl<F: Files> Receiver<F> {
         }
     }
 
-    /// Removes a file that is not finished.
+    /// Removes a partly received snapshot file.
     pub(crate) fn discard(&mut self) {
         self.draft = None;
         self.head = None;

@@ -1,4 +1,4 @@
-//! What depends on the operating system: permissions, inodes, free space and the page cache.
+//! Platform-specific file operations: permissions, inodes, free space and the page cache.
 
 #[cfg(unix)]
 mod unix;

@@ -1,4 +1,4 @@
-//! Linux, macOS and other Unix systems.
+//! The platform-specific file operations for Linux, macOS and other Unix systems.
 
 use std::fs::{self, File, Permissions};
 use std::io;
@@ -8,14 +8,14 @@ use std::path::Path;
 use rustix::io::Errno;
 use tracing::{info, warn};
 
-/// The errors of a process that has too many open files, or no memory.
-pub(crate) const NO_RESOURCES: &[i32] = &[
+/// The error codes of a process that has too many open files, or no memory.
+pub(crate) const RESOURCE_EXHAUSTION_CODES: &[i32] = &[
     Errno::MFILE.raw_os_error(),
     Errno::NFILE.raw_os_error(),
     Errno::NOMEM.raw_os_error(),
 ];
 
-/// Takes an existing directory away from the other users of the machine, because it holds all data.
+/// Restricts a directory to its owner if all users have access to it, because it holds all data.
 pub(crate) fn make_private(dir: &Path) {
     let mode = fs::metadata(dir).map_or(0, |found| found.permissions().mode());
     if mode & 0o007 == 0 {
@@ -26,19 +26,19 @@ pub(crate) fn make_private(dir: &Path) {
         Ok(()) => {
             info!(dir = %dir.display(), "all users could open the data directory; now only its owner can");
         }
-        // For example, because another user owns the mounted disk.
+        // Changing the mode fails, for example, if another user owns the mounted disk.
         Err(error) => {
             warn!(dir = %dir.display(), %error, "all users can open the data directory; run `chmod 700` on it");
         }
     }
 }
 
-/// The device and the number of an open file.
+/// Returns the device and the inode number of an open file.
 pub(crate) fn inode_of(file: &File) -> io::Result<(u64, u64)> {
     file.metadata().map(|found| (found.dev(), found.ino()))
 }
 
-/// The device and the number of the file that has this name now.
+/// Returns the device and the inode number of the file that is now at `path`.
 pub(crate) fn inode_at(path: &Path) -> io::Result<(u64, u64)> {
     fs::metadata(path).map(|found| (found.dev(), found.ino()))
 }
@@ -57,10 +57,10 @@ pub(crate) fn file_system_bytes(dir: &Path) -> Option<u64> {
     (disk.f_blocks > 0).then(|| disk.f_blocks.saturating_mul(disk.f_frsize))
 }
 
-/// Removes the files of a directory from the page cache, which hides what the disk has lost. If
-/// this fails, a check of the files only proves less.
+/// Evicts the files of a directory from the page cache, which hides what the disk has lost. If the
+/// eviction fails, a scrub only proves less.
 #[cfg(target_os = "linux")]
-pub(crate) fn empty_cache(dir: &Path) {
+pub(crate) fn evict_page_cache(dir: &Path) {
     let names = fs::read_dir(dir).into_iter().flatten().flatten();
     for file in names.filter_map(|name| File::open(name.path()).ok()) {
         let _ = rustix::fs::fadvise(&file, 0, None, rustix::fs::Advice::DontNeed);
@@ -68,4 +68,4 @@ pub(crate) fn empty_cache(dir: &Path) {
 }
 
 #[cfg(not(target_os = "linux"))]
-pub(crate) fn empty_cache(_: &Path) {}
+pub(crate) fn evict_page_cache(_: &Path) {}

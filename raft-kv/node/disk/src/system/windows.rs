@@ -1,14 +1,14 @@
-//! Windows. `unix.rs` says what each item is for.
+//! The platform-specific file operations for Windows. `unix.rs` documents each item.
 
 use std::fs::File;
 use std::io;
 use std::path::Path;
 
-/// `ERROR_TOO_MANY_OPEN_FILES`, `ERROR_NOT_ENOUGH_MEMORY`, `ERROR_OUTOFMEMORY` and
-/// `ERROR_NO_SYSTEM_RESOURCES`.
-pub(crate) const NO_RESOURCES: &[i32] = &[4, 8, 14, 1450];
+/// The error codes for exhausted resources: `ERROR_TOO_MANY_OPEN_FILES`, `ERROR_NOT_ENOUGH_MEMORY`,
+/// `ERROR_OUTOFMEMORY` and `ERROR_NO_SYSTEM_RESOURCES`.
+pub(crate) const RESOURCE_EXHAUSTION_CODES: &[i32] = &[4, 8, 14, 1450];
 
-/// The directory keeps the access rights that it has inherited.
+/// Does nothing: on Windows, the directory keeps the permissions that it has inherited.
 pub(crate) fn make_private(_: &Path) {}
 
 pub(crate) fn inode_of(file: &File) -> io::Result<(u64, u64)> {
@@ -29,4 +29,4 @@ pub(crate) fn file_system_bytes(dir: &Path) -> Option<u64> {
     fs4::total_space(dir).ok().filter(|_| dir.is_dir())
 }
 
-pub(crate) fn empty_cache(_: &Path) {}
+pub(crate) fn evict_page_cache(_: &Path) {}

@@ -1,4 +1,4 @@
-//! The list of the metrics that every node has. Its service adds further ones.
+//! The definitions of the metrics that every node exports. The node's service adds further metrics.
 //!
 //! A value that dashboards and alerts for etcd use has its etcd name as well. Labels contain node
 //! ids and fixed words, never data or addresses.
@@ -24,7 +24,7 @@ pub(super) struct Metric {
     pub(super) read: Read,
 }
 
-/// Our name, then the names in etcd.
+/// The names of a metric: our own name first, then its names in etcd.
 type Names = &'static [&'static str];
 type Read = fn(&All) -> Vec<Sample>;
 
@@ -53,17 +53,17 @@ pub(super) const METRICS: &[Metric] = &[
     gauge(
         &["raft_kv_has_leader", "etcd_server_has_leader"],
         "1 if this node knows a leader",
-        |all| one(u64::from(all.node.node.leader.is_some())),
+        |inputs| one(u64::from(inputs.node.node.leader.is_some())),
     ),
     gauge(
         &["raft_kv_is_leader", "etcd_server_is_leader"],
         "1 if this node is the leader",
-        |all| one(u64::from(all.node.node.is_leader())),
+        |inputs| one(u64::from(inputs.node.node.is_leader())),
     ),
     gauge(
         &["raft_kv_is_learner", "etcd_server_is_learner"],
         "1 if this node is a learner (a non-voting member)",
-        |all| one(u64::from(all.node.node.is_learner())),
+        |inputs| one(u64::from(inputs.node.node.is_learner())),
     ),
     counter(
         &[
@@ -71,10 +71,10 @@ pub(super) const METRICS: &[Metric] = &[
             "etcd_server_leader_changes_seen_total",
         ],
         "Leaders seen since the start",
-        |all| one(all.node.leader_changes),
+        |inputs| one(inputs.node.leader_changes),
     ),
-    gauge(&["raft_kv_term"], "Current term", |all| {
-        one(all.node.node.term)
+    gauge(&["raft_kv_term"], "Current term", |inputs| {
+        one(inputs.node.node.term)
     }),
     gauge(
         &[
@@ -82,7 +82,7 @@ pub(super) const METRICS: &[Metric] = &[
             "etcd_server_proposals_committed_total",
         ],
         "Last committed log entry",
-        |all| one(all.node.node.commit),
+        |inputs| one(inputs.node.node.commit),
     ),
     gauge(
         &[
@@ -90,12 +90,12 @@ pub(super) const METRICS: &[Metric] = &[
             "etcd_server_proposals_applied_total",
         ],
         "Last applied log entry",
-        |all| one(all.node.node.applied),
+        |inputs| one(inputs.node.node.applied),
     ),
     gauge(
         &["raft_kv_proposals_pending", "etcd_server_proposals_pending"],
         "Proposals waiting to be committed",
-        |all| one(all.node.proposals_pending as u64),
+        |inputs| one(inputs.node.proposals_pending as u64),
     ),
     counter(
         &[
@@ -103,7 +103,7 @@ pub(super) const METRICS: &[Metric] = &[
             "etcd_server_proposals_failed_total",
         ],
         "Proposals that were not applied or have an unknown outcome, excluding redirects to the leader",
-        |all| one(all.node.proposals_failed),
+        |inputs| one(inputs.node.proposals_failed),
     ),
     histogram(
         &[
@@ -111,13 +111,13 @@ pub(super) const METRICS: &[Metric] = &[
             "etcd_disk_wal_fsync_duration_seconds",
         ],
         "Latency of log fsync",
-        |all| {
+        |inputs| {
             vec![Sample::times(
                 String::new(),
                 Histogram {
                     first: Duration::from_millis(1),
-                    counts: all.node.log.sync_times.to_vec(),
-                    total: all.node.log.sync_time,
+                    counts: inputs.node.log.sync_times.to_vec(),
+                    total: inputs.node.log.sync_time,
                 },
             )]
         },
@@ -128,10 +128,10 @@ pub(super) const METRICS: &[Metric] = &[
             "etcd_network_peer_round_trip_time_seconds",
         ],
         "On the leader: round-trip time (RTT) of a heartbeat to another node",
-        |all| {
+        |inputs| {
             let times =
                 |peer: &PeerMetrics| Some(Sample::times(to(peer), peer.round_trips.clone()?));
-            all.node.peers.iter().filter_map(times).collect()
+            inputs.node.peers.iter().filter_map(times).collect()
         },
     ),
     counter(
@@ -140,7 +140,7 @@ pub(super) const METRICS: &[Metric] = &[
             "etcd_network_peer_sent_bytes_total",
         ],
         "Bytes sent to another node",
-        |all| peers(all, |peer| Sample::number(to(peer), peer.sent_bytes)),
+        |inputs| peers(inputs, |peer| Sample::number(to(peer), peer.sent_bytes)),
     ),
     counter(
         &[
@@ -148,8 +148,8 @@ pub(super) const METRICS: &[Metric] = &[
             "etcd_network_peer_received_bytes_total",
         ],
         "Bytes received from another node",
-        |all| {
-            peers(all, |peer| {
+        |inputs| {
+            peers(inputs, |peer| {
                 Sample::number(format!("From=\"{}\"", peer.node), peer.received_bytes)
             })
         },
@@ -160,7 +160,7 @@ pub(super) const METRICS: &[Metric] = &[
             "etcd_network_peer_sent_failures_total",
         ],
         "Messages to another node that could not be sent; Raft retries as needed",
-        |all| peers(all, |peer| Sample::number(to(peer), peer.dropped_frames)),
+        |inputs| peers(inputs, |peer| Sample::number(to(peer), peer.dropped_frames)),
     ),
     counter(
         &[
@@ -168,7 +168,7 @@ pub(super) const METRICS: &[Metric] = &[
             "etcd_network_client_grpc_sent_bytes_total",
         ],
         "Bytes sent to clients",
-        |all| one(all.node.traffic.sent_bytes),
+        |inputs| one(inputs.node.traffic.sent_bytes),
     ),
     counter(
         &[
@@ -176,21 +176,22 @@ pub(super) const METRICS: &[Metric] = &[
             "etcd_network_client_grpc_received_bytes_total",
         ],
         "Bytes received from clients",
-        |all| one(all.node.traffic.received_bytes),
+        |inputs| one(inputs.node.traffic.received_bytes),
     ),
     gauge(
         &["raft_kv_disk_bytes"],
         "Size of the data directory",
-        |all| one(all.disk.used_bytes),
+        |inputs| one(inputs.disk.used_bytes),
     ),
     gauge(
         &["raft_kv_disk_limit_bytes"],
         "Size of the data directory plus the free space of its file system",
-        |all| {
+        |inputs| {
             some(
-                all.disk
+                inputs
+                    .disk
                     .free_bytes
-                    .map(|free| (all.disk.used_bytes + free) as f64),
+                    .map(|free| (inputs.disk.used_bytes + free) as f64),
             )
         },
     ),
@@ -200,13 +201,13 @@ pub(super) const METRICS: &[Metric] = &[
             "etcd_mvcc_db_total_size_in_bytes",
         ],
         "Size of all keys and values; reported as at least the storage quota during a NOSPACE alarm (quota reached, disk full, or raised by an admin)",
-        |all| one(all.node.node.quota_use().used_bytes),
+        |inputs| one(inputs.node.node.quota_use().used_bytes),
     ),
     gauge(
         &["raft_kv_quota_bytes", "etcd_server_quota_backend_bytes"],
         "Storage quota; if no quota is set, missing except during a NOSPACE alarm, when it is the size of the data",
-        |all| {
-            let limit = Some(all.node.node.quota_use().limit_bytes).filter(|max| *max > 0);
+        |inputs| {
+            let limit = Some(inputs.node.node.quota_use().limit_bytes).filter(|max| *max > 0);
             limit.into_iter().flat_map(one).collect()
         },
     ),
@@ -216,21 +217,21 @@ pub(super) const METRICS: &[Metric] = &[
             "etcd_mvcc_db_total_size_in_use_in_bytes",
         ],
         "Size of all keys and values, in memory or on disk; at least the storage quota while the store is full",
-        |all| one(all.node.node.state_bytes),
+        |inputs| one(inputs.node.node.state_bytes),
     ),
     gauge(
         &["raft_kv_state_limit_bytes"],
         "Storage quota, above which the leader rejects new keys and longer values; missing if no quota is set",
-        |all| {
-            let limit = Some(all.node.node.state_max).filter(|max| *max > 0);
+        |inputs| {
+            let limit = Some(inputs.node.node.state_max).filter(|max| *max > 0);
             limit.into_iter().flat_map(one).collect()
         },
     ),
     counter(
         &["raft_kv_requests_total"],
         "Client requests, by kind (read, write, watch, lease, admin) and result (ok, refused, unavailable, unknown)",
-        |all| {
-            let kinds = all.node.traffic.requests.iter();
+        |inputs| {
+            let kinds = inputs.node.traffic.requests.iter();
             let of_kind = kinds.flat_map(|requests| {
                 let results = [
                     ("ok", requests.ok),
@@ -249,8 +250,8 @@ pub(super) const METRICS: &[Metric] = &[
     histogram(
         &["raft_kv_request_seconds"],
         "Time from a request to its response",
-        |all| {
-            let kinds = all.node.traffic.requests.iter();
+        |inputs| {
+            let kinds = inputs.node.traffic.requests.iter();
             let times = kinds.map(|requests| {
                 let labels = format!("kind=\"{}\"", requests.name);
                 Sample::times(labels, requests.times.clone())
@@ -261,86 +262,86 @@ pub(super) const METRICS: &[Metric] = &[
     gauge(
         &["raft_kv_member_lag_entries"],
         "On the leader: log entries that a member lacks",
-        |all| {
+        |inputs| {
             let lag = |peer: &PeerMetrics| Some(Sample::number(to(peer), peer.lag?));
-            all.node.peers.iter().filter_map(lag).collect()
+            inputs.node.peers.iter().filter_map(lag).collect()
         },
     ),
     gauge(
         &["raft_kv_slow_member_seconds"],
         "On the leader, for a member that is much slower than a majority: its fsync latency (cause disk) or its CPU wait per second (cause processor); otherwise 0",
-        |all| {
-            let node = &all.node.node;
+        |inputs| {
+            let node = &inputs.node.node;
             let members = node.members.iter().filter(|_| node.is_leader());
             members
-                .flat_map(|member| slow_member(all, member.id))
+                .flat_map(|member| slow_member(inputs, member.id))
                 .collect()
         },
     ),
     gauge(
         &["raft_kv_processor_wait_ratio"],
         "Fraction of the last second in which this process was paused or waited for a CPU",
-        |all| {
+        |inputs| {
             vec![Sample::percent(
                 String::new(),
-                all.node.processor_wait_percent,
+                inputs.node.processor_wait_percent,
             )]
         },
     ),
     gauge(
         &["raft_kv_sessions"],
         "Client sessions, which deduplicate retried writes",
-        |all| one(all.node.sessions as u64),
+        |inputs| one(inputs.node.sessions as u64),
     ),
     gauge(
         &["raft_kv_connections"],
         "Inbound connections, by role (client, peer, and bulk for snapshots and repairs)",
-        |all| {
+        |inputs| {
             let count =
                 |&(role, count): &(&str, u64)| Sample::number(format!("role=\"{role}\""), count);
-            all.node.connections.iter().map(count).collect()
+            inputs.node.connections.iter().map(count).collect()
         },
     ),
     gauge(
         &["raft_kv_plain_connections"],
         "Inbound connections without TLS",
-        |all| one(all.node.plain_connections),
+        |inputs| one(inputs.node.plain_connections),
     ),
     gauge(
         &["raft_kv_certificate_expiry_seconds"],
         "Unix time at which the certificate of this node, or its CA, expires; 0 without TLS",
-        |all| one(all.node.certificate_expiry.unwrap_or(0)),
+        |inputs| one(inputs.node.certificate_expiry.unwrap_or(0)),
     ),
     gauge(
         &["raft_kv_certificate_renewal_deadline_seconds"],
         "Unix time at which the certificate of this node, or its CA, has a quarter of its lifetime left, but at most 30 days; 0 without TLS",
-        |all| one(all.node.renewal_deadline.unwrap_or(0)),
+        |inputs| one(inputs.node.renewal_deadline.unwrap_or(0)),
     ),
     gauge(
         &["raft_kv_certificates_failed"],
         "1 while there are new certificates that this node cannot use; the log says why",
-        |all| one(u64::from(all.node.certificates_failed)),
+        |inputs| one(u64::from(inputs.node.certificates_failed)),
     ),
     gauge(
         &["raft_kv_unusable"],
         "1 while clients cannot connect to this node; the log says why",
-        |all| one(u64::from(all.node.unusable)),
+        |inputs| one(u64::from(inputs.node.unusable)),
     ),
     gauge(
         &["raft_kv_repaired"],
         "1 if this process has found corruption in its data directory; check the disk",
-        |all| one(u64::from(all.node.repaired)),
+        |inputs| one(u64::from(inputs.node.repaired)),
     ),
     gauge(
         &["raft_kv_damaged_files"],
         "Corrupt files that are not repaired yet; `status` names them",
-        |all| one(all.node.damaged_files as u64),
+        |inputs| one(inputs.node.damaged_files as u64),
     ),
     counter(
         &["raft_kv_repairs_total"],
         "Corrupt files that were repaired (segment, superblock, snapshot, data, history, members, database)",
-        |all| {
-            let repairs = all.node.repairs.iter();
+        |inputs| {
+            let repairs = inputs.node.repairs.iter();
             let label = |kind: &FileKind| format!("kind=\"{}\"", kind.name());
             repairs
                 .map(|(kind, count)| Sample::number(label(kind), *count))
@@ -350,83 +351,91 @@ pub(super) const METRICS: &[Metric] = &[
     gauge(
         &["raft_kv_disk_hanging_seconds"],
         "Age of a disk operation that has not returned for three election timeouts; otherwise 0",
-        |all| one(all.node.hanging_seconds),
+        |inputs| one(inputs.node.hanging_seconds),
     ),
     gauge(
         &["raft_kv_task_failing"],
         "1 while a background task fails (snapshot, send, transfer, receive, state, check, files); `status` says why",
-        |all| tasks(all, |task| u64::from(task.is_failing)),
+        |inputs| tasks(inputs, |task| u64::from(task.is_failing)),
     ),
     counter(
         &["raft_kv_task_failures_total"],
         "Failures of a background task",
-        |all| tasks(all, |task| task.failures),
+        |inputs| tasks(inputs, |task| task.failures),
     ),
     gauge(
         &["raft_kv_entries_lost"],
         "1 until the leader has sent this node the entries that it lost to corruption",
-        |all| one(u64::from(all.node.lacks_entries)),
+        |inputs| one(u64::from(inputs.node.lacks_entries)),
     ),
     gauge(
         &["raft_kv_diverged_members"],
         "Number of members whose state or command results differ from this node's (replica divergence); also 1 if this node got different results when it replayed its log",
-        |all| one(all.node.diverged_members as u64),
+        |inputs| one(inputs.node.diverged_members as u64),
     ),
     gauge(
         &["raft_kv_compared_index"],
         "Log index at which this node last compared the hash of its state with another member",
-        |all| one(all.node.compared_index),
+        |inputs| one(inputs.node.compared_index),
     ),
     gauge(
         &["raft_kv_state_not_comparable"],
         "1 while states cannot be checked for replica divergence: this node cannot hash its state, or a member uses a different hash format",
-        |all| one(u64::from(!all.node.is_comparable)),
+        |inputs| one(u64::from(!inputs.node.is_comparable)),
     ),
     gauge(
         &["raft_kv_budget_size_bytes"],
         "Size of a memory budget for clients",
-        |all| budgets(all, |budget| budget.size_bytes),
+        |inputs| budgets(inputs, |budget| budget.size_bytes),
     ),
     gauge(
         &["raft_kv_budget_used_bytes"],
         "Memory of a budget that clients are using",
-        |all| budgets(all, |budget| budget.used_bytes),
+        |inputs| budgets(inputs, |budget| budget.used_bytes),
     ),
     counter(
         &["raft_kv_budget_shortages_total"],
         "Times that a client was rejected or delayed because it had used up its share of a memory budget",
-        |all| budgets(all, |budget| budget.shortages),
+        |inputs| budgets(inputs, |budget| budget.shortages),
     ),
     gauge(
         &["raft_kv_last_backup_seconds"],
         "Unix time of the last backup fetched from this node since its start; 0 for none",
-        |all| one(all.node.traffic.last_backup_seconds),
+        |inputs| one(inputs.node.traffic.last_backup_seconds),
     ),
     gauge(
         &["raft_kv_version_held_back"],
         "On the leader: 1 while the upgrade to the next cluster version is blocked",
-        |all| one(u64::from(!all.node.node.held_back.is_empty())),
+        |inputs| one(u64::from(!inputs.node.node.held_back.is_empty())),
     ),
-    gauge(&["raft_kv_voters"], "Voters in the membership", |all| {
-        one(all.node.node.voter_count() as u64)
+    gauge(&["raft_kv_voters"], "Voters in the membership", |inputs| {
+        one(inputs.node.node.voter_count() as u64)
     }),
     gauge(
         &["raft_kv_failure_tolerance"],
         "On the leader: how many more voters may fail before the cluster loses its quorum",
-        |all| some(all.node.node.failure_tolerance().map(|count| count as f64)),
+        |inputs| {
+            some(
+                inputs
+                    .node
+                    .node
+                    .failure_tolerance()
+                    .map(|count| count as f64),
+            )
+        },
     ),
     gauge(
         &["raft_kv_standbys_ready"],
         "On the leader: standbys that could replace a dead voter now",
-        |all| some(all.node.ready_standbys.map(|count| count as f64)),
+        |inputs| some(inputs.node.ready_standbys.map(|count| count as f64)),
     ),
     counter(
         &["raft_kv_replacements_total"],
         "Replacements of dead voters by standbys that this node has begun",
-        |all| one(all.node.replacements),
+        |inputs| one(inputs.node.replacements),
     ),
-    gauge(&["raft_kv_info"], "Always 1", |all| {
-        let NodeMetrics { node, cluster, .. } = &all.node;
+    gauge(&["raft_kv_info"], "Always 1", |inputs| {
+        let NodeMetrics { node, cluster, .. } = &inputs.node;
         let version = escaped(&node.version);
         let id = node.id;
         let labels = format!("version=\"{version}\",cluster=\"{cluster}\",node=\"{id}\"");
@@ -435,25 +444,25 @@ pub(super) const METRICS: &[Metric] = &[
     gauge(
         &["process_resident_memory_bytes"],
         "Resident memory size",
-        |all| some(all.process.resident_bytes.map(|bytes| bytes as f64)),
+        |inputs| some(inputs.process.resident_bytes.map(|bytes| bytes as f64)),
     ),
     counter(
         &["process_cpu_seconds_total"],
         "User and system CPU time spent",
-        |all| some(all.process.cpu.map(|time| time.as_secs_f64())),
+        |inputs| some(inputs.process.cpu.map(|time| time.as_secs_f64())),
     ),
-    gauge(&["process_open_fds"], "Open file descriptors", |all| {
-        some(all.process.open_files.map(|files| files as f64))
+    gauge(&["process_open_fds"], "Open file descriptors", |inputs| {
+        some(inputs.process.open_files.map(|files| files as f64))
     }),
     gauge(
         &["process_max_fds"],
         "Maximum number of open file descriptors",
-        |all| some(all.process.open_files_max.map(|files| files as f64)),
+        |inputs| some(inputs.process.open_files_max.map(|files| files as f64)),
     ),
     gauge(
         &["process_start_time_seconds"],
         "Unix time of the start of the process",
-        |all| some(all.process.started.map(|time| time.as_secs_f64())),
+        |inputs| some(inputs.process.started.map(|time| time.as_secs_f64())),
     ),
 ];
 
@@ -469,25 +478,30 @@ fn some(value: Option<f64>) -> Vec<Sample> {
     value.map(sample).into_iter().collect()
 }
 
-fn peers(all: &All, read: fn(&PeerMetrics) -> Sample) -> Vec<Sample> {
-    all.node.peers.iter().map(read).collect()
+fn peers(inputs: &All, read: fn(&PeerMetrics) -> Sample) -> Vec<Sample> {
+    inputs.node.peers.iter().map(read).collect()
 }
 
-fn tasks(all: &All, read: fn(&TaskMetrics) -> u64) -> Vec<Sample> {
+fn tasks(inputs: &All, read: fn(&TaskMetrics) -> u64) -> Vec<Sample> {
     let sample = |task: &TaskMetrics| Sample::number(format!("task=\"{}\"", task.name), read(task));
-    all.node.tasks.iter().map(sample).collect()
+    inputs.node.tasks.iter().map(sample).collect()
 }
 
-fn budgets(all: &All, read: fn(&BudgetMetrics) -> u64) -> Vec<Sample> {
+fn budgets(inputs: &All, read: fn(&BudgetMetrics) -> u64) -> Vec<Sample> {
     let sample = |budget: &BudgetMetrics| {
         Sample::number(format!("budget=\"{}\"", budget.name), read(budget))
     };
-    all.node.budgets.iter().map(sample).collect()
+    inputs.node.budgets.iter().map(sample).collect()
 }
 
-/// One sample for each cause. Only the main cause of a slow member is above 0.
-fn slow_member(all: &All, id: u64) -> [Sample; 2] {
-    let slow = all.node.slow_members.iter().find(|(node, _)| node.0 == id);
+/// Returns a sample for each cause of slowness of member `id`: disk and CPU. Only the main cause of
+/// a slow member is above 0.
+fn slow_member(inputs: &All, id: u64) -> [Sample; 2] {
+    let slow = inputs
+        .node
+        .slow_members
+        .iter()
+        .find(|(node, _)| node.0 == id);
     let (sync_micros, time_percent) = match slow.map(|(_, why)| *why) {
         Some(Slowness::Disk { sync_micros }) => (sync_micros, 0),
         Some(Slowness::Processor { time_percent }) => (0, time_percent),

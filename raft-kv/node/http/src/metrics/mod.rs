@@ -13,7 +13,7 @@ use list::METRICS;
 /// The content type of the text format.
 pub(super) const TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
 
-/// The values of all metrics.
+/// The measurements from which all metrics are computed.
 pub(super) struct All {
     pub(super) node: NodeMetrics,
     pub(super) disk: DiskSpace,
@@ -21,7 +21,7 @@ pub(super) struct All {
 }
 
 struct Sample {
-    /// Such as `To="2"`; may be empty.
+    /// The Prometheus labels of the sample, such as `To="2"`; may be empty.
     labels: String,
     value: Value,
 }
@@ -32,13 +32,13 @@ enum Value {
 }
 
 impl Sample {
-    /// A time in seconds.
+    /// Creates a sample in seconds from a time in microseconds.
     fn micros(labels: String, micros: u32) -> Self {
         let value = Value::Number(f64::from(micros) / 1e6);
         Self { labels, value }
     }
 
-    /// A share, from 0 to 1.
+    /// Creates a sample from 0 to 1 from a percentage.
     fn percent(labels: String, percent: u8) -> Self {
         let value = Value::Number(f64::from(percent) / 100.0);
         Self { labels, value }
@@ -158,7 +158,7 @@ mod tests {
             round_trips: Some(AtomicHistogram::default().histogram()),
             lag: Some(1 << 50),
         };
-        // More than any service has, and with longer texts.
+        // The test uses more gauges than any real service has, and longer texts.
         let gauge = Gauge {
             names: &[
                 "raft_kv_a_gauge_of_the_service",
@@ -232,7 +232,7 @@ mod tests {
         );
     }
 
-    /// The table in the documentation. The labels are those of a leader with a follower.
+    /// Renders the table of `docs/metrics.md`. The labels are those of a leader with a follower.
     fn table() -> String {
         let all = all(1);
         let mut table =

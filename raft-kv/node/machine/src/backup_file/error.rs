@@ -1,4 +1,4 @@
-//! Why a backup cannot be read.
+//! The errors of reading and verifying a backup.
 
 use std::path::{Path, PathBuf};
 use std::{fmt, io};
@@ -17,75 +17,75 @@ pub enum BackupError {
     /// The file does not exist.
     #[error("{}: there is no such file", file.display())]
     Missing {
-        /// The file.
+        /// The path of the backup.
         file: PathBuf,
     },
     /// The input is an empty pipe or a terminal.
     #[error("{}: no backup has arrived; check the command before the pipe, and that docker or kubectl has -i and no -t. A pipe holds only one backup", file.display())]
     NoInput {
-        /// The pipe.
+        /// The path of the pipe or the terminal.
         file: PathBuf,
     },
-    /// The file is compressed, encrypted or an archive. It may contain a good backup.
+    /// The file is compressed, encrypted or an archive. It may contain a valid backup.
     #[error("{}: it is {what}; get the backup out with `{command}`, and give it as a file, or as - through a pipe", file.display())]
     Wrapped {
-        /// The file.
+        /// The path of the backup.
         file: PathBuf,
         /// The format that was detected.
         what: &'static str,
-        /// The command that writes its content to standard output.
+        /// The shell command that writes the file's content to standard output.
         command: &'static str,
     },
     /// The file is corrupt, truncated, or not a backup.
     #[error("{}: corrupt or not a backup: at byte {offset}: {what}; use another copy, unless this one is only encrypted or compressed", file.display())]
     Damaged {
-        /// The file.
+        /// The path of the backup.
         file: PathBuf,
         /// The offset of the first part whose checksum is wrong.
         offset: u64,
-        /// What is wrong.
+        /// A description of the defect.
         what: String,
     },
     /// All checksums are correct, but the content cannot belong to a backup.
     #[error("{}: not a backup of raft-kv: {detail}", file.display())]
     Foreign {
-        /// The file.
+        /// The path of the backup.
         file: PathBuf,
-        /// What is wrong.
+        /// A description of the defect.
         detail: &'static str,
     },
     /// The file is a snapshot from a data directory.
     #[error("{}: not a backup of raft-kv: it is a node's snapshot, whose keys are in other files", file.display())]
     NodeSnapshot {
-        /// The file.
+        /// The path of the backup.
         file: PathBuf,
     },
     /// The file is a snapshot that etcd has written.
     #[error("{}: not a backup of raft-kv: it is a snapshot of etcd itself", file.display())]
     EtcdSnapshot {
-        /// The file.
+        /// The path of the backup.
         file: PathBuf,
     },
     /// The file is a plain SQLite database. Only an application that includes SQLite can verify it.
     #[error("{}: it is an ordinary SQLite file; a program creates a cluster from it with `raft_sqlite::restore`", file.display())]
     SqliteFile {
-        /// The file.
+        /// The path of the backup.
         file: PathBuf,
     },
     /// All checksums are correct, but the header or the state cannot be decoded.
     #[error("{}: all checksums are correct, but {what}; it was written by another program or a faulty release", file.display())]
     Content {
-        /// The file.
+        /// The path of the backup.
         file: PathBuf,
-        /// What is wrong.
+        /// A description of the defect.
         what: String,
     },
     /// The backup has a kind of state that the reader does not support.
     #[error("{}: it contains {kind}; use the program that created it", file.display())]
     OtherKind {
-        /// The file.
+        /// The path of the backup.
         file: PathBuf,
-        /// What it contains.
+        /// The kind of state that the backup contains.
         kind: StateKind,
     },
     /// A newer release has created the file.
@@ -94,7 +94,7 @@ pub enum BackupError {
     /// The file cannot be read.
     #[error("{}: {what}", file.display())]
     Io {
-        /// The file.
+        /// The path of the backup.
         file: PathBuf,
         /// The error of the operating system.
         what: String,
@@ -106,9 +106,9 @@ pub enum BackupError {
 #[error("{}: {what}, which release {RELEASE} cannot read; use the release that created it, or a newer one", file.display())]
 #[non_exhaustive]
 pub struct NewerBackup {
-    /// The file.
+    /// The path of the backup.
     pub file: PathBuf,
-    /// What this release does not support.
+    /// The format or the content that this release does not support.
     pub what: String,
     /// The identity of the file, whose checksums are all correct. None if even the checksums have a
     /// newer format, so that nothing could be verified.
@@ -164,7 +164,8 @@ impl BackupError {
     }
 }
 
-/// Converts an error of reading the content: damage, or an error of the decoder.
+/// Classifies an I/O error from reading a backup's content: corruption, a decoding error, a newer
+/// format, or a failed read.
 pub fn read_error(path: &Path, error: io::Error) -> BackupError {
     let file = path.to_path_buf();
     if error.kind() == io::ErrorKind::UnexpectedEof {
@@ -178,7 +179,7 @@ pub fn read_error(path: &Path, error: io::Error) -> BackupError {
         return BackupError::Io { file, what };
     };
 
-    // The reader of the file wraps its own errors in those of I/O.
+    // `SnapshotReader` wraps its own errors in `io::Error`.
     let inner = match inner.downcast::<SnapshotReadError>() {
         Ok(error) => return BackupError::of_file(path, *error),
         Err(inner) => inner,

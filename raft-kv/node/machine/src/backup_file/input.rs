@@ -10,8 +10,9 @@ use super::{BackupError, padding, read_error, scratch};
 use crate::system;
 use crate::wire::{self, SnapshotHead};
 
-/// Formats in which backups are often stored: the offset and the bytes that identify each, what the
-/// file is then, and the command that gets the backup out.
+/// The compression, archive and encryption formats in which backups are often stored. Each has the
+/// offset and the magic bytes that identify it, a description, and the command that extracts the
+/// backup.
 const WRAPPERS: [(usize, &[u8], &str, &str); 19] = [
     (0, b"\x1f\x8b", "compressed with gzip", "gzip -dc"),
     (0, b"\x28\xb5\x2f\xfd", "compressed with zstd", "zstd -dc"),
@@ -28,26 +29,26 @@ const WRAPPERS: [(usize, &[u8], &str, &str); 19] = [
     (0, b"Salted__", "encrypted with OpenSSL", "openssl enc -d"),
     (0, b"U2FsdGVkX1", "encrypted with OpenSSL", "openssl enc -d"),
     (0, b"-----BEGIN PGP", "encrypted with OpenPGP", "gpg -d"),
-    // The first packets for a password, a key on a curve, and a key of RSA.
+    // The first OpenPGP packets for a password, an elliptic curve key, and an RSA key.
     (0, b"\x8c", "encrypted with OpenPGP", "gpg -d"),
     (0, b"\x84", "encrypted with OpenPGP", "gpg -d"),
     (0, b"\x85", "encrypted with OpenPGP", "gpg -d"),
     (0, b"\xc1", "encrypted with OpenPGP", "gpg -d"),
 ];
 
-/// The offset and the bytes that identify a database of bbolt, in which etcd keeps its data.
+/// The offset and the magic bytes of a bbolt database, in which etcd keeps its data.
 const ETCD: (usize, &[u8]) = (16, b"\xed\xda\x0c\xed");
 
-/// The bytes of a backup, which can be read in any order.
+/// An open backup with random access. A backup from a pipe is held in a temporary file.
 #[derive(Debug)]
 pub struct BackupInput<'a> {
-    /// What the user has called it.
+    /// The path that the user gave, for error messages.
     pub path: &'a Path,
     pub(super) file: File,
 }
 
 impl<'a> BackupInput<'a> {
-    /// Opens a file. A pipe is read to its end first.
+    /// Opens a backup. A pipe is first copied to a temporary file.
     pub(super) fn open(path: &'a Path) -> Result<Self, BackupError> {
         let failed = |error: io::Error| match error.kind() {
             io::ErrorKind::NotFound => BackupError::Missing { file: path.into() },
@@ -80,12 +81,13 @@ impl<'a> BackupInput<'a> {
         Ok(Self { path, file: copy })
     }
 
-    /// Takes a regular file that is open already.
+    /// Wraps a regular file that is already open.
     pub(super) fn of(file: File, path: &'a Path) -> Self {
         Self { path, file }
     }
 
-    /// Reads the header with a new [reader](Self::reader). The state follows.
+    /// Reads the backup's header from a new [reader](Self::reader), which is then at the start of
+    /// the state.
     ///
     /// # Errors
     /// See [`BackupError`].
@@ -104,7 +106,7 @@ impl<'a> BackupInput<'a> {
         BackupError::Foreign { file, detail }
     }
 
-    /// A new reader, at the start of the backup.
+    /// Creates a reader at the start of the backup.
     ///
     /// # Errors
     /// See [`BackupError`].
@@ -115,12 +117,14 @@ impl<'a> BackupInput<'a> {
             SnapshotReader::from_handle(file, self.path, bytes).map_err(|why| self.explain(why))
         };
 
-        // Padding comes second, because a value near the end of a plain backup may look like it.
+        // Try the whole file before looking for etcdctl's padding, because a value near the end of
+        // a plain backup may look like padding.
         let whole = start(self.file.metadata().map_err(failed)?.len());
         whole.or_else(|error| start(padding::backup_bytes(&self.file).ok_or(error)?))
     }
 
-    /// Tells a file of another format from a damaged backup.
+    /// Converts a read error to a [`BackupError`], and distinguishes a file of another known format
+    /// from a corrupt backup.
     fn explain(&self, error: SnapshotReadError) -> BackupError {
         let file = self.path.to_path_buf();
         let has = |offset: usize, magic: &[u8]| {
@@ -136,7 +140,8 @@ impl<'a> BackupInput<'a> {
 
         let mut wrappers = WRAPPERS.into_iter();
         match wrappers.find(|(offset, magic, ..)| has(*offset, magic)) {
-            // Damage may have changed the first byte of a backup to one of those.
+            // Corruption may have changed the first byte of a backup to the magic byte of a
+            // wrapper.
             Some((_, _, what, command)) if !has(1, b"LOG-SNP") => BackupError::Wrapped {
                 file,
                 what,

@@ -30,10 +30,10 @@ pub use writer::{BackupWriteError, BackupWriter, directory_of, is_stdout};
 /// The size of the buffers for reading and writing.
 pub const BUFFER_BYTES: usize = 256 << 10;
 
-/// The state in a backup, as far as a program understands it. `EncodedState` reads that
-/// of any program, without decoding it.
+/// The state in a backup, decoded as far as the reader understands it. `EncodedState` reads the
+/// state of any application, without decoding it.
 pub trait BackupContent: Sized {
-    /// What a user is told about a backup with this content.
+    /// The summary that is shown to the user for a backup with this content.
     type Summary;
 
     /// Reads and verifies the state after the entry `last`.
@@ -48,17 +48,17 @@ pub trait BackupContent: Sized {
     /// The hash of the state, which replicas compare.
     fn hash(&self) -> u64;
 
-    /// Adds what the content tells to the summary that every backup has.
+    /// Adds the details of this content to the summary that every backup has.
     fn summarize(&self, common: Summary) -> Self::Summary;
 
-    /// Makes this the initial state of another cluster, after its entry `at`. All sessions end.
-    /// If the state has a revision, raises it by `jump` and returns it.
+    /// Turns the state into the initial state of a new cluster, after that cluster's entry `at`.
+    /// All sessions end. If the state has a revision, increases it by `jump` and returns it.
     ///
     /// # Errors
     /// If the index or the revision would be too high. Then nothing has changed.
     fn start_new_cluster(&mut self, at: Index, jump: u64) -> Result<Option<u64>, JumpTooFar>;
 
-    /// The state, to be written to a snapshot.
+    /// Captures the state as a snapshot that can be written to a file.
     fn to_snapshot(&self) -> StateSnapshot;
 }
 
@@ -89,7 +89,7 @@ pub struct Summary {
     pub state_hash: u64,
 }
 
-/// Summarizes a file with the state of `cluster`.
+/// Summarizes a backup file that contains the state of `cluster`.
 #[must_use]
 pub fn summary_of(cluster: ClusterId, file: SnapshotFile, state_hash: u64) -> Summary {
     Summary {

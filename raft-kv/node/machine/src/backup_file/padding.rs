@@ -1,5 +1,5 @@
 //! Finds the end of a backup that `etcdctl snapshot save` has written. For the format, see
-//! [`raft_node_protocol::padding`].
+//! [`raft_node_protocol::etcdctl_padding`].
 
 use std::fs::File;
 

@@ -1,11 +1,12 @@
-//! Holds a backup that comes from a pipe or goes to one, because it is read more than once.
+//! The temporary file for a backup that comes from a pipe or goes to one. A backup is read more
+//! than once, which a pipe does not allow.
 
 use std::fs::{self, File};
 use std::io;
 
 use crate::system;
 
-/// What errors call the file.
+/// The name of the temporary file in error messages.
 pub(super) const NAME: &str = system::TEMPORARY_FILE;
 
 /// Creates a file without a name, so that no data stays when the process is killed. It is in the

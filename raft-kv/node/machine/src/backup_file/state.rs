@@ -1,4 +1,4 @@
-//! The state in a backup, which may belong to any program.
+//! The undecoded state in a backup, which may belong to any application.
 
 use std::fs::File;
 use std::io::{self, BufReader, Read};
@@ -12,8 +12,8 @@ use raft_node_protocol::release::TOOLKIT_VERSION_MAX;
 use super::{BUFFER_BYTES, BackupContent, BackupError, BackupInput, Summary, read_error};
 use crate::{SessionTable, StateSnapshot, hash_of_snapshot};
 
-/// A restored cluster starts with indexes and revisions below this. The core accepts indexes below
-/// 2⁶², so no cluster lives long enough to reach their end.
+/// The exclusive upper limit of the index and the revision at which a restored cluster starts. The
+/// core accepts indexes below 2⁶², so no cluster lives long enough to reach their end.
 pub const RESTORED_NUMBERS_END: u64 = 1 << 61;
 
 /// The revision jump (the increase of the revision in a restore) is out of range: the restored
@@ -27,8 +27,8 @@ pub struct JumpTooFar {
     pub jump: u64,
 }
 
-/// The state of a state machine, as it has written it. Only its program can decode it. It may be
-/// larger than the memory, so it stays in its backup.
+/// The state in a backup, still in the encoding of its state machine. Only the application can
+/// decode it. It may be larger than the memory, so it stays in the backup file.
 #[derive(Clone, Debug)]
 pub struct EncodedState {
     sessions: SessionTable,
@@ -45,7 +45,8 @@ struct OpenBackup {
 }
 
 impl EncodedState {
-    /// Reads the state again, and verifies it.
+    /// Returns a reader that reads the state from the backup file again, and verifies its
+    /// checksums.
     ///
     /// # Errors
     /// The backup has changed, or cannot be read.
@@ -57,7 +58,8 @@ impl EncodedState {
     }
 }
 
-/// Reads what comes before the state. Returns the reader for the rest.
+/// Reads the header, the sessions and the kind of state of a backup. Also returns a reader for the
+/// state that follows.
 fn read_sessions(
     input: &BackupInput<'_>,
     last: LogId,
@@ -69,7 +71,8 @@ fn read_sessions(
     let (sessions, kind) = read.map_err(|error| read_error(input.path, error))?;
     match kind {
         StateKind::Machine | StateKind::Database => Ok((sessions, kind, reader)),
-        // A copy of the bytes does not restore the store, which must raise its revision.
+        // A copy of the bytes cannot restore the store, because a restore must increase its
+        // revision.
         StateKind::Store => Err(BackupError::OtherKind {
             file: input.path.to_owned(),
             kind,

@@ -16,7 +16,7 @@ use crate::wire::{self, SnapshotHead};
 #[derive(thiserror::Error)]
 #[non_exhaustive]
 pub enum BackupWriteError {
-    /// The file exists.
+    /// A file already exists at the output path.
     #[error("{} already exists; choose another name, or move it away", .0.display())]
     Exists(PathBuf),
     /// The path does not name a file.
@@ -28,25 +28,25 @@ pub enum BackupWriteError {
     /// The path is neither a file nor a pipe. It is never replaced.
     #[error("{} is {what}; give the name of a file or a pipe", file.display())]
     Unfit {
-        /// The path.
+        /// The output path.
         file: PathBuf,
-        /// What the path is.
+        /// The kind of file at the path, such as "a terminal".
         what: &'static str,
     },
     /// The directory of the file does not exist.
     #[error("{}: there is no directory {}; create it, or choose another", file.display(), dir.display())]
     NoDirectory {
-        /// The file.
+        /// The path of the backup.
         file: PathBuf,
-        /// The directory.
+        /// The missing directory.
         dir: PathBuf,
     },
     /// An operation on the file failed.
     #[error("{}: cannot {what}: {source}", file.display())]
     Io {
-        /// The file.
+        /// The path of the backup.
         file: PathBuf,
-        /// The operation.
+        /// The operation that failed.
         what: &'static str,
         /// The error of the operating system.
         r#source: io::Error,
@@ -81,9 +81,10 @@ pub struct BackupWriter {
     target: Target,
 }
 
+/// The destination of a backup.
 #[derive(Debug)]
 enum Target {
-    /// A regular file. The temporary file is `part`, and gets its name in the end.
+    /// A regular file. The temporary file at `temp_path` is renamed to it at the end.
     File { part: PathBuf, force: bool },
     /// A pipe, or a device such as `/dev/null`. It is written to and never replaced.
     Stream(File),
@@ -173,7 +174,8 @@ impl BackupWriter {
         })
     }
 
-    /// Writes a whole backup of a state in this process. Call [`finish`](Self::finish) afterwards.
+    /// Writes a complete backup of a state that this process holds. Call [`finish`](Self::finish)
+    /// afterwards.
     ///
     /// # Errors
     /// An error of the file or of the state machine.
@@ -201,15 +203,19 @@ impl BackupWriter {
             what,
             source,
         };
-        let synced = self.file.sync_all();
-        synced.map_err(|source| failed("sync it", source))?;
+        self.file
+            .sync_all()
+            .map_err(|source| failed("sync it", source))?;
 
-        // Damage should be noticed now, and not when the backup is needed.
-        let written = self.file.try_clone();
-        let written = written.map_err(|source| failed("read it", source))?;
+        // Verify the file, so that corruption is noticed now, and not when the backup is needed.
+        let written = self
+            .file
+            .try_clone()
+            .map_err(|source| failed("read it", source))?;
         let saved = match Backup::decode(&BackupInput::of(written, &self.path)) {
             Ok(backup) => Ok(backup),
-            // Backups must go on when the cluster is upgraded before the host that saves them.
+            // Keep a backup of a newer release: the cluster may be upgraded before the host that
+            // saves its backups.
             Err(BackupError::Newer(newer)) => Err(BackupWriteError::SavedUnverified(newer)),
             Err(error) => return Err(error.into()),
         };
@@ -231,8 +237,9 @@ impl BackupWriter {
             return Err(BackupWriteError::Exists(self.path.clone()));
         }
         fs::rename(part, &self.path).map_err(|source| failed("give it its name", source))?;
-        let synced = OsFiles.sync_dir(directory_of(&self.path));
-        synced.map_err(|source| failed("sync its directory", source))?;
+        OsFiles
+            .sync_dir(directory_of(&self.path))
+            .map_err(|source| failed("sync its directory", source))?;
         saved
     }
 }
@@ -240,17 +247,19 @@ impl BackupWriter {
 /// Whether a backup to `path` goes to standard output. Then nothing else may be printed there.
 #[must_use]
 pub fn is_stdout(path: &Path) -> bool {
-    // With /dev/null, other output does no harm.
+    // A character device such as `/dev/null` does not count, because other output does no harm
+    // there.
     let is_same = |found: Metadata| !system::is_char_device(&found) && stdout_if(&found).is_some();
     names_stdout(path) || path.metadata().is_ok_and(is_same)
 }
 
-/// These names work even without `/dev` and `/proc`.
+/// Whether the path is `-` or `/dev/stdout`. These names work even without `/dev` and `/proc`.
 fn names_stdout(path: &Path) -> bool {
     path == Path::new("-") || path == Path::new("/dev/stdout")
 }
 
-/// Opens a pipe or a device. Returns none if `path` is the name of a regular file.
+/// Opens the pipe or the device at `path`. Returns `None` for a regular file, or if nothing is
+/// there.
 fn open_stream(path: &Path) -> Result<Option<File>, BackupWriteError> {
     let opened = if names_stdout(path) {
         system::stdout()
@@ -258,7 +267,8 @@ fn open_stream(path: &Path) -> Result<Option<File>, BackupWriteError> {
         let Some(found) = find_stream(path)? else {
             return Ok(None);
         };
-        // A socket cannot be opened by its path, and a file would be overwritten from its start.
+        // Reuse standard output instead of reopening it: a socket cannot be opened by its path, and
+        // a file would be overwritten from its start.
         match stdout_if(&found) {
             Some(stdout) => Ok(stdout),
             None => OpenOptions::new().write(true).open(path),
@@ -301,7 +311,7 @@ fn is_stream(found: &Metadata) -> bool {
     system::is_pipe(found) || system::is_char_device(found) || stdout_if(found).is_some()
 }
 
-/// The directory of a path.
+/// The parent directory of a path, or `.` for a bare file name.
 #[must_use]
 pub fn directory_of(path: &Path) -> &Path {
     match path.parent() {

@@ -14,7 +14,7 @@ pub use scan::{Scanned, StateScan, hash_of_snapshot};
 pub(crate) use shape::{Shape, hash_identity, part_hashes};
 pub(crate) use value::{hash_value, is_unordered};
 
-/// The code that computes the outputs of a node.
+/// Identifies the build of the state machine code that computes a node's outputs.
 #[derive(Clone, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct Build {
     /// Identifies the executable, and the state machine in it.
@@ -32,8 +32,8 @@ impl Build {
     }
 }
 
-/// Numbers with well-mixed bits. A change of them would change every state hash, also those in
-/// snapshots.
+/// The hash function's constants, which have well-mixed bits. Changing them would change every
+/// state hash, including those in snapshots.
 const SECRET: [u64; 4] = [
     0x9e37_79b9_7f4a_7c15,
     0xbf58_476d_1ce4_e5b9,
@@ -77,7 +77,7 @@ impl ItemHash {
         let mut last = [0; 16];
         last.iter_mut().zip(rest).for_each(|(to, from)| *to = *from);
 
-        // With the length, the zeros that fill the last chunk make no difference.
+        // Hash the length too, so that the zero padding of the last chunk cannot cause a collision.
         let mut hash = self.word(bytes.len() as u64).0;
         for chunk in chunks.iter().chain([&last]) {
             let both = u128::from_le_bytes(*chunk);
@@ -115,7 +115,7 @@ impl HashSum {
         self.0 = self.0.wrapping_sub(item);
     }
 
-    /// The sum.
+    /// The sum of the hashes of all items.
     pub const fn value(self) -> u64 {
         self.0
     }
@@ -130,7 +130,7 @@ pub fn hash_chunks(chunks: impl IntoIterator<Item: AsRef<[u8]>>) -> u64 {
     checksum.finish()
 }
 
-/// The checksum and the number of all bytes so far.
+/// A running CRC-32C and byte count, which together form a hash.
 #[derive(Clone, Copy, Default)]
 struct Checksum {
     crc: u32,

@@ -11,21 +11,22 @@ use raft_core::{Index, LogId};
 use super::Checksum;
 use crate::{StateMachine, StateSnapshot, read_while_writing};
 
-/// The copies of a small state have about this size together. A set of two elements needs many
-/// copies to show that its order is random.
+/// The approximate total size of the restored copies of a small state. A set of two elements needs
+/// many copies to show that its order is random.
 const COPIES_BYTES: usize = 256 << 10;
 const COPIES_MIN: usize = 2;
 const COPIES_MAX: usize = 24;
 
-/// A larger snapshot is not kept for further copies, if its bytes are all that counts.
+/// The largest snapshot that is buffered to restore further copies, unless the state machine has a
+/// `content_hash`.
 const KEPT_BYTES_MAX: usize = 16 << 20;
 
-/// The result of reading a whole state.
+/// The hash and the size of a whole state, as a [`StateScan`] has computed them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Scanned {
-    /// None if equal states have different hashes.
+    /// The hash of the state. `None` if copies of the same state have different hashes.
     pub hash: Option<u64>,
-    /// The size of the state.
+    /// The size of the state's snapshot.
     pub bytes: u64,
 }
 
@@ -37,9 +38,10 @@ pub struct StateScan<M> {
 }
 
 impl<M: StateMachine> StateScan<M> {
-    /// Takes the state of a machine whose last entry is `at`.
+    /// Captures the state of a state machine whose last applied entry is `at`.
     pub fn new(machine: &M, at: LogId) -> Self {
-        // A panic here would end all members at the same entry, so it is left to the thread.
+        // A panic in `snapshot` would stop all members at the same entry, so defer it to the
+        // hashing thread.
         let snapshot = catch_unwind(AssertUnwindSafe(|| machine.snapshot()));
         Self {
             at,
@@ -48,7 +50,7 @@ impl<M: StateMachine> StateScan<M> {
         }
     }
 
-    /// The last entry of the state.
+    /// The index of the last entry that the captured state has applied.
     pub fn index(&self) -> Index {
         self.at.index
     }
@@ -75,7 +77,8 @@ impl<M: StateMachine> StateScan<M> {
             Some(snapshot) => all_copies_have(of_copy, &self.empty, at, snapshot)?,
             None => of_copy == of_bytes,
         };
-        // The bytes of a copy would hide what a faulty `restore` loses.
+        // Without a `content_hash`, hash the original snapshot: a copy's bytes would hide data that
+        // a faulty `restore` loses.
         let hash = if written.keeps_all { of_copy } else { of_bytes };
         Ok(Scanned {
             hash: is_stable.then_some(hash),
@@ -102,7 +105,7 @@ fn hash_of_copy(
     }
 }
 
-/// Whether further copies have the hash of the first one.
+/// Restores further copies of the snapshot, and returns whether they all have this hash.
 fn all_copies_have(
     hash: u64,
     empty: &impl StateMachine,
@@ -133,10 +136,10 @@ pub fn hash_of_snapshot(snapshot: StateSnapshot) -> io::Result<u64> {
     Ok(written.checksum.finish())
 }
 
-/// Receives a snapshot.
+/// A writer that computes the checksum of a snapshot, and optionally buffers it.
 struct Written<'a> {
     checksum: Checksum,
-    /// None if there are too many bytes.
+    /// The bytes of the snapshot. `None` if they are not needed, or exceed the limit.
     kept: Option<Vec<u8>>,
     keeps_all: bool,
     is_cancelled: &'a dyn Fn() -> bool,

@@ -1,10 +1,11 @@
 //! Hashes the shape of a type: the names of its fields and variants, and what kind of value each
-//! has. Programs with different shapes may have different hashes for the same state.
+//! has. Builds with different shapes may have different hashes for the same state.
 //!
 //! serde describes a type only while it decodes one. So a [`Tracer`] leads `Deserialize` along a
-//! path to one part of the type, and then fails with a description of that part. It cannot look
-//! into types that serde decodes through a buffer: those with `tag`, `untagged` or `flatten`.
-//! Any edit could hide there, so such a type has a shape of its own in each build of the program.
+//! path to one component of the type, and then fails with a description of that component. It
+//! cannot look into types that serde decodes through a buffer: those with `tag`, `untagged` or
+//! `flatten`. Any edit could hide there, so such a type has a different shape in each build of the
+//! application.
 
 use std::any::{TypeId, type_name};
 use std::collections::{BTreeSet, VecDeque};
@@ -22,10 +23,11 @@ use serde::forward_to_deserialize_any;
 
 use super::value::{is_index_map, is_unordered, pair, text};
 
-/// What the `Deserialize` of a type reveals about it.
+/// The structure of a type, as its `Deserialize` implementation reveals it.
 #[derive(Clone, Debug)]
 pub(crate) struct Shape {
-    /// It depends neither on the names of types, nor on the order of fields and variants.
+    /// The hash of the shape. It depends neither on the names of types, nor on the order of fields
+    /// and variants.
     pub(crate) hash: u64,
     /// The fields and variants that are read as sets and never as lists, however they are written.
     /// The whole value has the empty name.
@@ -60,16 +62,17 @@ impl Shape {
     }
 }
 
-/// Hashes each part of a type, together with the names and positions that lead to it.
+/// Hashes each component of a type, together with the names and positions that lead to it.
 ///
 /// If a later type has all these hashes too, the old values keep their hashes. So an enum may get
-/// variants. A part that cannot be traced counts as unchanged.
+/// variants. A component that cannot be traced counts as unchanged.
 pub(crate) fn part_hashes<T: DeserializeOwned>() -> Vec<u64> {
-    /// Types that contain each other have very many paths.
+    /// The maximum number of components to hash, because mutually recursive types have very many
+    /// paths.
     const PARTS_MAX: usize = 1024;
 
     let mut hashes = BTreeSet::new();
-    // Each path has the parts along it, with their hashes.
+    // Each queued path comes with the components along it, and their hashes.
     let mut paths = VecDeque::from([(Vec::new(), Vec::<(Part, u64)>::new())]);
 
     while hashes.len() < PARTS_MAX
@@ -103,21 +106,21 @@ pub(crate) fn part_hashes<T: DeserializeOwned>() -> Vec<u64> {
     hashes.into_iter().collect()
 }
 
-/// The part at the end of a path. None if it cannot be traced.
+/// Traces the component of `T` at the end of a path. Returns `None` if it cannot be traced.
 fn trace_part<T: DeserializeOwned>(path: &[usize]) -> Option<Part> {
     let tracer = Tracer {
         path,
         field: 0,
         name: "",
     };
-    // The program's code may not expect a sample.
+    // The application's `Deserialize` may panic on a sample value.
     match catch_unwind(|| T::deserialize(tracer).err()) {
         Ok(Some(Stop::At(part))) => Some(part),
         _ => None,
     }
 }
 
-/// All parts of a type. None for each that cannot be traced.
+/// Traces all components of a type. The list has `None` for each one that cannot be traced.
 fn trace<T: DeserializeOwned>() -> Vec<Option<Part>> {
     let mut parts = Vec::new();
     let mut visited = BTreeSet::new();
@@ -129,7 +132,7 @@ fn trace<T: DeserializeOwned>() -> Vec<Option<Part>> {
             continue;
         };
 
-        // A type may contain itself.
+        // Enter each component only once, because a type may be recursive.
         if visited.insert((part.field, part.visitor)) {
             paths.extend((0..part.children).map(|child| [&path[..], &[child]].concat()));
         }
@@ -138,7 +141,7 @@ fn trace<T: DeserializeOwned>() -> Vec<Option<Part>> {
     parts
 }
 
-/// Identifies a type in this build of the program.
+/// Returns a hash that identifies the type `T` in this build of the executable.
 pub(crate) fn hash_identity<T: 'static>() -> u64 {
     static EXECUTABLE: LazyLock<u64> = LazyLock::new(|| hash_executable().unwrap_or_default());
 
@@ -146,8 +149,8 @@ pub(crate) fn hash_identity<T: 'static>() -> u64 {
     hasher.hash_one((*EXECUTABLE, TypeId::of::<T>()))
 }
 
-/// The start of the file has the code, and often the linker's id of the build. The debug
-/// information after it can be much larger.
+/// Hashes the first 32 MiB of the running executable. They contain the code, and often the linker's
+/// build id. The debug information after them can be much larger.
 fn hash_executable() -> io::Result<u64> {
     let mut start = File::open(env::current_exe()?)?.take(32 << 20);
     let mut checksum = crc32c::Crc32cWriter::new(io::sink());
@@ -155,6 +158,7 @@ fn hash_executable() -> io::Result<u64> {
     Ok(checksum.crc32c().into())
 }
 
+/// The error with which a [`Tracer`] ends a deserialization.
 #[derive(Debug, thiserror::Error)]
 #[error("the type is only traced")]
 enum Stop {
@@ -174,13 +178,15 @@ impl de::Error for Stop {
     }
 }
 
+/// One node in the tree of a type: the type itself, or a field, variant or element in it.
 #[derive(Clone, Copy, Debug)]
 struct Part {
     field: u64,
     name: Name,
     kind: PartKind,
     children: usize,
-    /// Identifies the children, unless a new child would leave all old values as they are.
+    /// A hash or count of the children; 0 if adding a child would keep the hashes of all old
+    /// values.
     fixed_children: u64,
     visitor: Name,
 }
@@ -209,6 +215,7 @@ enum PartKind {
 type Name = &'static str;
 type Names = &'static [Name];
 
+/// A deserializer that follows a path into a type, and fails with the component at its end.
 #[derive(Clone, Copy)]
 struct Tracer<'a> {
     /// The child to enter at each level.
@@ -234,7 +241,8 @@ impl<'a> Tracer<'a> {
         Stop::At(self.part::<V>(kind, children))
     }
 
-    /// Enters the next child on the path, or stops at this part. `V` is its visitor.
+    /// Enters the next child on the path, or stops at this component if the path has ended. `V` is
+    /// the component's visitor.
     fn enter<V>(self, kind: PartKind, children: usize) -> Result<Child<'a>, Stop> {
         let Some((&position, path)) = self.path.split_first() else {
             return Err(self.stop::<V>(kind, children));
@@ -265,7 +273,7 @@ impl<'a> Tracer<'a> {
 
 macro_rules! scalars {
     ($kind:ident: $($method:ident)*) => {$(
-        fn $method<V: Visitor<'de>>(self, _: V) -> Result<V::Value, Stop> {
+        fn $method<V: Visitor<'de>>(self, _: V) -> Result<V::Value, Self::Error> {
             Err(self.stop::<V>(PartKind::$kind, 0))
         }
     )*};
@@ -285,7 +293,7 @@ impl<'de> Deserializer<'de> for Tracer<'_> {
     scalars!(Text: deserialize_bytes deserialize_byte_buf);
 
     fn deserialize_any<V: Visitor<'de>>(self, _: V) -> Result<V::Value, Stop> {
-        // Nobody edits these types.
+        // The types of `serde_json` cannot be traced, but the application cannot edit them either.
         if type_name::<V::Value>().starts_with("serde_json::") {
             return Err(self.stop::<V>(PartKind::Json, 0));
         }
@@ -376,7 +384,8 @@ impl<'de> Deserializer<'de> for Tracer<'_> {
     }
 }
 
-/// serde lists aliases like names, so such an enum has more names than variants.
+/// Whether an enum has variants with aliases. serde lists aliases like names, so such an enum has
+/// more names than variants.
 fn has_aliases<'de>(names: Names, visitor: impl Visitor<'de>) -> bool {
     let last = U32Deserializer::new(names.len().saturating_sub(1) as u32);
     matches!(visitor.visit_enum(last), Err(Stop::InvalidValue))
@@ -420,7 +429,8 @@ impl<'de> de::SeqAccess<'de> for Child<'_> {
             self.position -= 1;
             return seed.deserialize(Sample).map(Some);
         }
-        // An element may ignore errors, and the list would never end.
+        // Always fail after the traced element. If its type ignores the error, the list would
+        // otherwise never end.
         seed.deserialize(self.tracer).and(Err(Stop::Refused))
     }
 }
@@ -466,7 +476,8 @@ impl<'de, 'a> de::EnumAccess<'de> for Child<'a> {
     }
 }
 
-/// A value of most types. A tuple needs one for each element before the traced one.
+/// A deserializer that produces a placeholder value of most types. A tuple needs one for each
+/// element before the traced one.
 #[derive(Clone, Copy)]
 struct Sample;
 
@@ -484,7 +495,10 @@ fn samples<'de>(count: usize) -> impl de::SeqAccess<'de, Error = Stop> {
 
 macro_rules! sample {
     ($method:ident($($name:tt: $type:ty),*) => $visit:ident($($value:expr)?)) => {
-        fn $method<V: Visitor<'de>>(self, $($name: $type,)* visitor: V) -> Result<V::Value, Stop> {
+        fn $method<V>(self, $($name: $type,)* visitor: V) -> Result<V::Value, Self::Error>
+        where
+            V: Visitor<'de>,
+        {
             visitor.$visit($($value)?)
         }
     };

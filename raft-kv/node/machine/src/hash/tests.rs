@@ -251,7 +251,7 @@ mod outputs {
 
     #[derive(Deserialize)]
     enum Extended {
-        Refused,
+        Rejected,
         Copied { to: u8 },
         All(Vec<Self>),
         Done(u64),

@@ -1,8 +1,9 @@
-//! Hashes a value by its meaning, whatever its encoding is.
+//! Hashes a serde value by its content, independently of its encoding.
 //!
-//! The order of a list or an `IndexMap` counts. That of fields, of other maps and of a set does not,
-//! and neither does the width of a number. A field that is zero, empty or `None` counts as absent,
-//! so a type can get such a field without a change of its hashes. Of a JSON value, only `null` does.
+//! The order of a list or an `IndexMap` affects the hash. The order of fields, other maps and sets
+//! does not, and neither does the width of a number. A field that is zero, empty or `None` counts
+//! as absent, so adding such a field keeps a type's hashes. For a JSON value, only `null` counts as
+//! absent.
 
 use std::any::type_name;
 use std::fmt::Error;
@@ -11,7 +12,8 @@ use serde::ser::{self, Serialize, Serializer};
 
 use super::{ItemHash, Kind, Shape};
 
-// The empty value of a kind has its number as the hash, such as 2 for `false`.
+// The kinds of values. The empty value of each kind hashes to the kind's number, such as 2 for
+// `false`.
 const NOTHING: u64 = 0;
 const INTEGER: u64 = 1;
 const BOOL: u64 = 2;
@@ -21,12 +23,12 @@ const LIST: u64 = 5;
 const MAP: u64 = 6;
 const EMPTY_MAX: u64 = MAP;
 
-/// The hash of a value whose type has this shape. None if its `Serialize` fails.
+/// Hashes a value whose type has the given shape. Returns `None` if its `Serialize` fails.
 pub(crate) fn hash_value(value: &impl Serialize, shape: &Shape) -> Option<u64> {
     value.serialize(Hasher::of_field(shape, "")).ok()
 }
 
-/// Whether this is a collection without an order of its own, or an iterator over one.
+/// Whether `T` is an unordered collection, or an iterator over one.
 ///
 /// serde writes a set like a list, so only the name of the type tells them apart. A
 /// [`StateScan`](super::StateScan) notices the sets that this misses.
@@ -34,14 +36,15 @@ pub(crate) fn is_unordered<T>() -> bool {
     const TYPES: [&str; 4] = ["::HashSet", "::HashMap", "::BTreeSet", "::BinaryHeap"];
     const MODULES: [&str; 2] = ["std::collections::hash::", "hashbrown::"];
 
-    // The compiler decides the usual case.
+    // The compiler evaluates this check for the common `Vec` at compile time.
     if type_name::<T>().starts_with("&alloc::vec::Vec<") {
         return false;
     }
 
-    let paths = type_name::<T>().split('<');
-    let mut paths = paths.map(|path| path.trim_start_matches('&'));
-    // An adapter has the order of its first parameter.
+    let mut paths = type_name::<T>()
+        .split('<')
+        .map(|path| path.trim_start_matches('&'));
+    // An iterator adapter has the order of its first type parameter.
     let collection = paths.find(|path| !path.starts_with("core::iter::"));
     collection.is_some_and(|path| {
         TYPES.iter().any(|name| path.ends_with(name))
@@ -49,10 +52,10 @@ pub(crate) fn is_unordered<T>() -> bool {
     })
 }
 
-/// Whether this is a map that keeps the order in which its keys were inserted.
+/// Whether `T` is an `IndexMap`, which keeps the order in which its keys were inserted.
 pub(super) fn is_index_map<T>() -> bool {
     let name = type_name::<T>();
-    // The compiler decides the usual cases.
+    // The compiler evaluates this check for the standard maps at compile time.
     if name.starts_with("&alloc::") || name.starts_with("&std::") {
         return false;
     }
@@ -83,6 +86,7 @@ fn number(kind: u64, bits: u128) -> u64 {
     low.word((bits >> 64) as u64).finish()
 }
 
+/// A serde serializer whose result is the hash of the value.
 #[derive(Clone, Copy)]
 struct Hasher<'a> {
     shape: &'a Shape,
@@ -112,7 +116,7 @@ type Name = &'static str;
 
 macro_rules! integers {
     ($($method:ident: $type:ty),*) => {$(
-        fn $method(self, value: $type) -> Hashed {
+        fn $method(self, value: $type) -> Result<u64, Error> {
             self.serialize_u128(i128::from(value).cast_unsigned())
         }
     )*};
@@ -146,7 +150,7 @@ impl<'a> Serializer for Hasher<'a> {
     }
 
     fn serialize_f64(self, value: f64) -> Hashed {
-        // The bits of a NaN depend on the processor.
+        // The bits of a NaN depend on the CPU, so all NaNs get the same hash.
         let bits = if value.is_nan() {
             u64::MAX
         } else {
@@ -277,7 +281,7 @@ impl<'a> Serializer for Hasher<'a> {
     }
 }
 
-/// The hash of the parts of a value so far.
+/// The running hash of a compound value: a list, set, tuple, map or struct.
 struct Parts<'a> {
     hasher: Hasher<'a>,
     hash: u64,
@@ -308,7 +312,7 @@ impl Parts<'_> {
         Ok(())
     }
 
-    /// Adds a part whose position does not count.
+    /// Adds a key and its value to the hash, independently of their position.
     #[inline]
     fn insert(&mut self, key: u64, value: u64) {
         self.hash = self.hash.wrapping_add(pair(key, value));
@@ -328,7 +332,7 @@ macro_rules! parts {
                 self.$add($($name,)? value)
             }
 
-            fn end(self) -> Hashed {
+            fn end(self) -> Result<u64, Error> {
                 Ok(self.hash)
             }
         }

@@ -1,8 +1,8 @@
-//! What a log entry does to the sessions.
+//! Applies log entries to the session table.
 //!
 //! The owner of a table passes each entry to exactly one of [`SessionTable::skip`],
-//! [`SessionTable::manage`], [`SessionTable::apply_once`] and
-//! [`SessionTable::raise_toolkit_version`]. They panic if it is not the next one.
+//! [`SessionTable::apply_session_command`], [`SessionTable::apply_once`] and
+//! [`SessionTable::upgrade_toolkit_version`]. They panic if it is not the next entry.
 
 use std::fmt;
 
@@ -16,18 +16,18 @@ use super::table::{SessionTable, Verdict};
 use super::{EntryReply, whole_hash};
 use crate::ApplyError;
 
-/// What the command in a log entry is for.
+/// The kind and the content of the command in a log entry.
 #[derive(Debug)]
 pub enum EntryContent<'a> {
     /// An operation of the state machine, for [`SessionTable::apply_once`].
     Operation(Sender<'a>, Bytes),
-    /// A command about the session itself, for [`SessionTable::manage`].
+    /// A command for the session layer, for [`SessionTable::apply_session_command`].
     Session(Sender<'a>),
-    /// A new toolkit version, for [`SessionTable::raise_toolkit_version`].
+    /// A new toolkit version, for [`SessionTable::upgrade_toolkit_version`].
     ToolkitVersion(u8),
 }
 
-/// Finds out what the payload of an entry is for.
+/// Decodes the payload of an entry, after checking that the current versions allow its command.
 ///
 /// # Errors
 /// This release cannot apply the entry.
@@ -43,7 +43,8 @@ pub fn split_entry(
 
     let halt = |why: &dyn fmt::Display| ApplyError(format!("entry {at}: {why}"));
     let header = wire::command_header(payload).map_err(|error| halt(&error))?;
-    // Checked before the rest is decoded, because only this header is the same in all formats.
+    // Check the format before decoding the rest, because only the header is the same in all
+    // formats.
     if header.format > in_force.toolkit {
         return Err(halt(&format_args!(
             "its command has format {}, and toolkit version {} is in force; a member runs a release that is too new for this cluster",
@@ -51,7 +52,7 @@ pub fn split_entry(
         )));
     }
 
-    // A leader should never have appended it.
+    // A leader never appends a command that needs a newer cluster version than the current one.
     if header.cluster_version > in_force.cluster {
         return Err(halt(&format_args!(
             "its command needs cluster version {}, and {} is in force; a member runs a release that is too new for this cluster",
@@ -72,7 +73,7 @@ impl SessionTable {
         self.toolkit_version
     }
 
-    /// Applies the entry that raises the toolkit version.
+    /// Applies the entry that upgrades the toolkit version.
     ///
     /// # Errors
     /// The version is above `version_max`. Then the entry does not count as applied.
@@ -106,14 +107,14 @@ impl SessionTable {
         whole_hash(self.applied, self.hash(), state)
     }
 
-    /// Like [`hash_with`](Self::hash_with), but without the cached replies, for comparing members.
-    /// Equal replies may have different bytes, and were compared as outputs.
+    /// Like [`hash_with`](Self::hash_with), but without the cached replies, for the divergence
+    /// check. Equal replies may have different bytes, and were already compared as outputs.
     #[must_use]
     pub fn hash_without_replies(&self, state: u64) -> u64 {
         whole_hash(self.applied, self.session_hash.value(), state)
     }
 
-    /// Passes an entry that changes no session.
+    /// Advances the applied index over an entry that changes no session.
     pub fn skip(&mut self, at: Index) {
         self.assert_next(at);
         self.applied = at;
@@ -134,7 +135,8 @@ impl SessionTable {
         }
     }
 
-    /// Calls `apply` and keeps its output, unless the session of the command knows the reply.
+    /// Calls `apply` and caches its output, unless the command's session rejects it or identifies
+    /// it as a retry.
     ///
     /// # Errors
     /// An error of `apply`. Then the entry does not count as applied.
@@ -170,7 +172,7 @@ impl SessionTable {
         self.applied = at;
     }
 
-    /// A copy in which all sessions have ended.
+    /// Returns a copy of the table in which all sessions have ended.
     #[must_use]
     pub fn without_sessions(&self) -> Self {
         Self::new(self.settings(), self.applied).with_toolkit_version(self.toolkit_version)
@@ -185,8 +187,7 @@ impl SessionTable {
 
     #[inline]
     fn assert_next(&self, index: Index) {
-        // A replica that skips or repeats an entry would differ from the others without anybody
-        // noticing.
+        // A replica that skips or repeats an entry would silently diverge from the others.
         assert!(
             index == self.applied.next(),
             "entry {index} was to be applied after entry {}",

@@ -1,7 +1,8 @@
-//! Chooses the sessions that give way when all together exceed a limit.
+//! Chooses the sessions to evict, or whose replies to drop, when all sessions together exceed a
+//! limit.
 //!
-//! They belong to the user who has the most, so one user cannot displace the others. Sessions above
-//! their fair share go first, and among those the least recently used one.
+//! The victims belong to the user who uses the most, so one user cannot displace the others.
+//! Sessions above their fair share go first, and among those the least recently used one.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap};
@@ -16,8 +17,8 @@ pub(super) struct Usage<'a> {
     pub(super) amount: u64,
 }
 
-/// Chooses sessions until the others leave an eighth of the limit free. With that margin, few
-/// commands have to look at all sessions.
+/// Chooses victims until the remaining sessions leave an eighth of the limit free. With that
+/// margin, few commands have to scan all sessions.
 pub(super) fn choose_excess<'a>(
     usages: impl Iterator<Item = Usage<'a>>,
     limit: u64,
@@ -31,7 +32,7 @@ pub(super) fn choose_excess<'a>(
     let mut total = 0;
     let mut owners = BinaryHeap::new();
     for (&owner, usages) in &mut by_owner {
-        usages.sort_unstable_by_key(|it| (it.amount > fair_share, Reverse(it.last_used)));
+        usages.sort_unstable_by_key(|usage| (usage.amount > fair_share, Reverse(usage.last_used)));
         let amount: u64 = usages.iter().map(|usage| usage.amount).sum();
         owners.push((amount, owner));
         total += amount;
@@ -40,8 +41,10 @@ pub(super) fn choose_excess<'a>(
     let mut chosen = Vec::new();
     while total > limit - limit / 8 {
         let (amount, owner) = owners.pop().expect("the total belongs to some owner");
-        let usage = by_owner.get_mut(owner).and_then(Vec::pop);
-        let usage = usage.expect("the owner with the most has a session");
+        let usage = by_owner
+            .get_mut(owner)
+            .and_then(Vec::pop)
+            .expect("the owner with the most has a session");
         owners.push((amount - usage.amount, owner));
         total -= usage.amount;
         chosen.push(usage.session);

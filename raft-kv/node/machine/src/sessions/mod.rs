@@ -1,4 +1,4 @@
-//! Sessions make retries safe, for any state machine (thesis §6.3).
+//! Client sessions, which deduplicate retried commands for any state machine (thesis §6.3).
 //!
 //! [`Sessions`] is a layer between the log and a state machine. A client opens a session, and
 //! numbers its commands in it. If it gets no reply, it sends a command again under the same number.
@@ -32,12 +32,13 @@ use crate::{AnyMachine, ApplyError, Hosted, StateMachine, StateSnapshot, read_wh
 pub use entries::{EntryContent, split_entry};
 pub use table::SessionTable;
 
-/// The most changes that wait for a receiver. One that is slower misses some, and notices it.
+/// The capacity of the channel of applied commands. A subscriber that falls further behind misses
+/// commands, and is notified of that.
 const CHANGES_MAX: usize = 256;
 
 /// A state machine with sessions. It dereferences to the state machine.
 ///
-/// A clone shares nearly all memory with the original, if the state machine's does.
+/// A clone shares nearly all memory with the original, if a clone of the state machine does.
 #[derive(Clone)]
 pub struct Sessions<S> {
     machine: Box<S>,
@@ -45,7 +46,8 @@ pub struct Sessions<S> {
     /// The hash of the output of the last command; 0 unless it reached the state machine. Not part
     /// of the state.
     output_hash: u64,
-    /// Set by the first call of [`follow`](Self::follow).
+    /// The channel of applied commands. The first call of [`subscribe`](Self::subscribe) creates
+    /// it.
     changes: OnceLock<broadcast::Sender<AppliedCommand>>,
 }
 
@@ -53,7 +55,7 @@ pub struct Sessions<S> {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct AppliedCommand {
-    /// The command, as the state machine got it.
+    /// The command, as the state machine received it.
     pub command: Bytes,
     /// The encoded output of the command.
     pub output: Bytes,
@@ -62,9 +64,10 @@ pub struct AppliedCommand {
 /// The reply to the command in a log entry.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum EntryReply {
-    /// It was about the session itself, or the session did not let it through to the state machine.
+    /// A reply of the session layer: the command managed a session, or its session did not pass it
+    /// to the state machine.
     Session(SessionReply),
-    /// The reply of the state machine, of now or of an earlier try.
+    /// The state machine's output, either new or cached from an earlier attempt.
     Machine(Encoded),
 }
 
@@ -72,21 +75,22 @@ pub enum EntryReply {
 /// them.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct SessionSettings {
-    /// The most sessions. Beyond it, the least recently used one of the user who has the most ends.
-    /// Default 10,000.
+    /// The maximum number of sessions. Beyond it, the least recently used session of the user with
+    /// the most sessions is evicted. Default 10,000.
     pub sessions_max: u64,
     /// How far a command's number may be ahead of the oldest one that the client has no reply to. A
     /// session keeps at most this many replies. Default 4,096.
     pub outstanding_max: u64,
-    /// The most bytes of replies that one session keeps. A larger reply is sent once, and a retry
-    /// gets [`SessionReply::Forgotten`]. Default 2 MiB, so that one of the largest value fits.
+    /// The maximum size of the cached replies of one session. A larger reply is sent once, and a
+    /// retry gets [`SessionReply::Forgotten`]. Default 2 MiB, so that a reply with the largest
+    /// value fits.
     pub session_reply_bytes_max: u64,
-    /// The most bytes of replies that all sessions keep together. Beyond it, sessions of the user
-    /// who keeps the most forget their replies. Those of the session in use may come on top.
-    /// Default 256 MiB.
+    /// The maximum total size of the cached replies of all sessions. Beyond it, sessions of the
+    /// user with the most cached bytes drop their replies. The replies of the session in use may
+    /// exceed the limit. Default 256 MiB.
     ///
-    /// Each reply counts 96 bytes more, even if it is forgotten. Sessions end only if that alone
-    /// takes half of the limit.
+    /// Each reply counts 96 bytes more, even after it is dropped. Sessions are evicted only if that
+    /// overhead alone takes half of the limit.
     pub reply_bytes_max: u64,
 }
 
@@ -125,7 +129,7 @@ impl<S> DerefMut for Sessions<S> {
 }
 
 impl Sessions<AnyMachine> {
-    /// Like [`new`](Self::new), but hides the type of the state machine.
+    /// Like [`new`](Self::new), but erases the type of the state machine.
     #[must_use]
     pub fn of_any<M: StateMachine<Output = Encoded>>(
         machine: M,
@@ -136,7 +140,7 @@ impl Sessions<AnyMachine> {
 }
 
 impl<S: Hosted<Output = Encoded>> Sessions<S> {
-    /// A state machine that has applied nothing, without sessions.
+    /// Wraps a state machine that has applied nothing, with an empty session table.
     #[must_use]
     pub fn new(machine: S, settings: SessionSettings) -> Self {
         Self {
@@ -147,8 +151,8 @@ impl<S: Hosted<Output = Encoded>> Sessions<S> {
         }
     }
 
-    /// Receives the commands that the state machine applies from now on. The channel ends with this
-    /// state machine, so every receiver notices that a snapshot has replaced it.
+    /// Subscribes to the commands that the state machine applies from now on. The channel closes
+    /// with this state machine, so every subscriber notices when a snapshot replaces it.
     pub fn follow(&self) -> broadcast::Receiver<AppliedCommand> {
         let new = || broadcast::Sender::new(CHANGES_MAX);
         self.changes.get_or_init(new).subscribe()
@@ -160,7 +164,8 @@ impl<S: Hosted<Output = Encoded>> Sessions<S> {
         self.table.applied()
     }
 
-    /// The reply to a command that was applied before, if its session knows it.
+    /// The cached reply to a command that was applied before, if its session still has a record of
+    /// it.
     pub fn known(&self, sender: Sender<'_>) -> Option<EntryReply> {
         self.table.known(sender)
     }
@@ -171,26 +176,28 @@ impl<S: Hosted<Output = Encoded>> Sessions<S> {
         self.table.session_count()
     }
 
-    /// About how many bytes the replies take that are kept for retries.
+    /// The approximate size of the replies that are cached for retries, in bytes.
     #[must_use]
     pub fn kept_reply_bytes(&self) -> u64 {
         self.table.reply_bytes()
     }
 
-    /// A hash of the whole state: the applied index, the sessions, and the state machine. Unlike the
-    /// one that members compare, it includes the bytes of the kept replies.
+    /// A hash of the whole state: the applied index, the sessions, and the state machine. Unlike
+    /// the hash of the divergence check, it includes the bytes of the cached replies.
     #[must_use]
     pub fn state_hash(&self) -> u64 {
         self.table
             .hash_with(self.machine.state_hash().unwrap_or_default())
     }
 
-    /// See [`SessionTable::restart_at`].
+    /// Ends all sessions, and continues after the entry `at` of another log. See
+    /// [`SessionTable::restart_at`].
     pub fn restart_at(&mut self, at: Index) {
         self.table.restart_at(at);
     }
 
-    /// Restores only the sessions of a snapshot after the entry `at`. The state machine follows.
+    /// Restores only the sessions from a snapshot after the entry `at`. `from` is then at the start
+    /// of the state machine's bytes.
     ///
     /// # Errors
     /// The bytes cannot be read, or belong to another state machine.
@@ -200,14 +207,14 @@ impl<S: Hosted<Output = Encoded>> Sessions<S> {
         Ok(())
     }
 
-    /// The sessions without the state machine.
+    /// The session table.
     #[must_use]
     pub fn table(&self) -> &SessionTable {
         &self.table
     }
 
-    /// The state for a backup. It has no sessions: a restored cluster ends them anyway, and their
-    /// replies may contain values that were deleted long ago.
+    /// Captures the state for a backup, without the sessions. A restored cluster ends them anyway,
+    /// and their replies may contain values that were deleted long ago.
     #[must_use]
     pub fn backup(&self) -> StateSnapshot {
         self.snapshot_with(self.table.without_sessions())
@@ -222,7 +229,8 @@ impl<S: Hosted<Output = Encoded>> Sessions<S> {
 
         let mut snapshot = StateSnapshot::new(move |out| {
             if verifies_itself {
-                // Nothing else reads this snapshot back.
+                // The node does not read a self-verifying snapshot back, so verify the sessions
+                // here.
                 read_while_writing(sessions, out, |from| {
                     SessionTable::read_with_kind(at, version, from)
                 })?;
@@ -235,10 +243,10 @@ impl<S: Hosted<Output = Encoded>> Sessions<S> {
         snapshot
     }
 
-    /// Opens or ends a session, or answers a request to hash the state.
+    /// Opens or ends a session, or replies to a request to hash the state.
     fn manage_session(&mut self, at: Index, sender: Sender<'_>) -> SessionReply {
         let compares = sender.numbers.session == 0 && sender.numbers.sequence > 0;
-        // The leader has checked this before, but the rights may have changed since.
+        // The leader has authorized the user before, but the permissions may have changed since.
         if !self.machine.admits(sender.user, compares) {
             self.table.skip(at);
             return SessionReply::Expired;
@@ -247,7 +255,8 @@ impl<S: Hosted<Output = Encoded>> Sessions<S> {
         self.table.manage(at, sender)
     }
 
-    /// Passes a command to the state machine, unless its session knows it.
+    /// Applies a command to the state machine, unless its session rejects it or identifies it as a
+    /// retry.
     fn run(
         &mut self,
         at: LogId,
@@ -271,15 +280,15 @@ impl<S: Hosted<Output = Encoded>> Sessions<S> {
             Ok(output)
         })?;
 
-        // The replies of a session without an owner would be available to the first user who names
-        // it.
+        // If the command has enabled authentication, end the sessions without an owner. Their
+        // replies would be available to the first user who names the session.
         if !needed_users && self.machine.needs_users() {
             self.table.end_unowned();
         }
         Ok(reply)
     }
 
-    /// A command that a leader proposes by itself, in no session.
+    /// Encodes a command that the leader itself proposes, outside any session.
     fn own_command(&self, command: &Bytes) -> Bytes {
         wire::own_command(self.machine.version(), command)
     }
@@ -382,7 +391,8 @@ impl<S: Hosted<Output = Encoded>> StateMachine for Sessions<S> {
         self.machine
             .set_toolkit_version(self.table.toolkit_version());
 
-        // The snapshot replaces the command that raised the version, at which this node would stop.
+        // Check the cluster version here, because the snapshot replaces the upgrade command at
+        // which this node would have stopped.
         let version = self.machine.version();
         let version_max = self.machine.release().version_max;
         if version > version_max {

@@ -1,6 +1,8 @@
-//! The sessions in pieces, so that a database stores only those that have changed.
+//! Encodes the session table in chunks, so that a database stores only the sessions that have
+//! changed.
 //!
-//! The head, followed by all sessions in the order of their ids, is what a snapshot has.
+//! The header, followed by all sessions in the order of their ids, equals the table's encoding in a
+//! snapshot.
 
 use std::io;
 
@@ -10,13 +12,13 @@ use raft_node_protocol::SessionId;
 use super::SessionTable;
 
 impl SessionTable {
-    /// Appends the first piece, which changes with every entry.
+    /// Appends the table's header, the first chunk, which changes with every entry.
     pub fn encode_head(&self, out: &mut Vec<u8>) {
         let written = self.write_head(out);
         written.expect("the head is small");
     }
 
-    /// The pieces of the sessions that have changed after this entry, and are still open.
+    /// Encodes each open session that has changed after the entry `index`, as a chunk of its own.
     pub fn changed_after(&self, index: Index) -> impl Iterator<Item = (SessionId, Vec<u8>)> {
         self.ids_changed_after(index).into_iter().map(|id| {
             let mut piece = Vec::new();
@@ -26,10 +28,10 @@ impl SessionTable {
         })
     }
 
-    /// Reads the sessions after the entry `at`, from all their pieces.
+    /// Decodes the session table as of the entry `at`, from the concatenation of all its chunks.
     ///
     /// # Errors
-    /// The pieces are damaged or incomplete, or do not belong together.
+    /// The chunks are corrupt or incomplete, or do not belong together.
     pub fn from_pieces(at: Index, toolkit_version_max: u8, mut pieces: &[u8]) -> io::Result<Self> {
         let table = Self::read_from(at, toolkit_version_max, &mut pieces)?;
         if !pieces.is_empty() {

@@ -1,4 +1,5 @@
-//! The form of a state with sessions in a snapshot: the sessions, the kind, and the state.
+//! The layout of a state with sessions in a snapshot: the session table, the kind of state, and the
+//! state.
 
 use std::io;
 
@@ -8,7 +9,7 @@ use raft_node_protocol::StateKind;
 use super::SessionTable;
 
 impl SessionTable {
-    /// Writes what comes before the state.
+    /// Writes the session table and the kind of state, which precede the state in a snapshot.
     ///
     /// # Errors
     /// An error of the writer.
@@ -17,7 +18,8 @@ impl SessionTable {
         out.write_all(&[kind.into()])
     }
 
-    /// Reads what comes before the state, in a snapshot after the entry `at`.
+    /// Reads the session table from a snapshot after the entry `at`, and checks the kind of state
+    /// that follows.
     ///
     /// # Errors
     /// The bytes cannot be read, or belong to another kind of state or a newer toolkit version.
@@ -32,7 +34,7 @@ impl SessionTable {
         // Another kind of state might decode as nonsense instead of failing.
         if found != kind {
             let why = format!("it contains {found}, not {kind}");
-            // By this kind of error, the caller knows that the file is not damaged.
+            // The kind `Unsupported` tells the caller that the file is not corrupt.
             return Err(io::Error::new(io::ErrorKind::Unsupported, why));
         }
         Ok(table)

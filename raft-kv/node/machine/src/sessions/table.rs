@@ -1,4 +1,4 @@
-//! The sessions, and the replies that they keep.
+//! The session table: the open client sessions, and the replies that they cache for retries.
 //!
 //! A command in a session is applied at most once, and all retries that get a reply get the same
 //! one. Only log entries end a session, so it ends at the same entry on every replica.
@@ -22,25 +22,25 @@ use super::excess::{Usage, choose_excess};
 use super::{EntryReply, SessionSettings};
 use crate::hash::{HashSum, ItemHash, Kind};
 
-/// The state hash includes this many bytes of a reply. The values in a longer reply can be large,
-/// and are in the hash of the state machine already.
+/// The number of bytes at the start of a reply that the state hash includes. The values in a longer
+/// reply can be large, and are in the hash of the state machine already.
 const HASHED_REPLY_BYTES: usize = 4096;
-/// About what a kept reply takes in memory besides its own bytes.
+/// The approximate memory use of a cached reply, besides its own bytes.
 const KEPT_OVERHEAD_BYTES: u64 = 96;
 
-/// How to handle a command.
+/// A session's decision on whether to apply a command.
 pub(super) enum Verdict {
-    /// Nothing: this is its outcome.
+    /// Do not apply the command, and send this reply.
     Known(EntryReply),
-    /// Apply it, now and never again.
+    /// Apply the command, which its session has not seen before.
     Fresh,
 }
 
-/// The reply to a command.
+/// The record of an applied command, with its reply for retries.
 #[derive(Clone, Serialize, Deserialize)]
 struct Kept {
     sequence: u64,
-    /// None: there was no memory for it.
+    /// The state machine's output. `None` if it was dropped because of a memory limit.
     reply: Option<Encoded>,
     #[serde(skip)]
     hash: u64,
@@ -75,22 +75,23 @@ impl Kept {
 #[derive(Clone, Serialize, Deserialize)]
 struct Session {
     id: SessionId,
-    /// The user who may use it. Empty until a named user has used it.
+    /// The user who may use the session. Empty until a named user has used it.
     owner: Bytes,
-    /// The log index of its last command.
+    /// The log index of the session's last command.
     last_used: u64,
     /// The client has the replies to all commands below this number.
     first_outstanding: u64,
-    /// The lowest and the highest number that was refused for being too far ahead. Numbers between
-    /// them that were not applied before are refused for good. Otherwise a late duplicate of a
-    /// refused command could still be applied.
+    /// The lowest and the highest sequence number that was rejected for being too far ahead.
+    /// Numbers between them that were not applied before are rejected for good. Otherwise a late
+    /// duplicate of a rejected command could still be applied.
     refused: Option<(u64, u64)>,
-    /// Ascending by sequence.
+    /// The cached replies, in ascending order of their sequence numbers.
     #[serde(deserialize_with = "replies")]
     replies: VecDeque<Kept>,
     #[serde(skip)]
     reply_bytes: u64,
-    /// The entry at which it has last lost its replies to another session.
+    /// The last entry at which this session's replies were dropped to free memory for other
+    /// sessions.
     #[serde(skip)]
     forgot_at: Index,
 }
@@ -103,7 +104,7 @@ impl Session {
     fn new(id: SessionId, owner: &[u8]) -> Self {
         Self {
             id,
-            // Do not keep the whole command in memory.
+            // Copy the name, because a slice would keep the whole command in memory.
             owner: Bytes::copy_from_slice(owner),
             last_used: id,
             first_outstanding: 1,
@@ -118,7 +119,8 @@ impl Session {
         self.replies.len() as u64
     }
 
-    /// The bytes that it can give up without forgetting which commands were applied.
+    /// The bytes of replies that the session can drop without forgetting which commands were
+    /// applied.
     fn content_bytes(&self) -> u64 {
         self.reply_bytes - self.reply_count() * KEPT_OVERHEAD_BYTES
     }
@@ -144,7 +146,7 @@ impl Session {
         self.owner.is_empty() || self.owner == user
     }
 
-    /// The reply to a command, or the place where it belongs.
+    /// Finds the cached reply to a command, or else the position at which to insert it.
     fn find(&self, sequence: u64) -> Result<&Kept, usize> {
         let at = self
             .replies
@@ -155,6 +157,7 @@ impl Session {
             .ok_or(at)
     }
 
+    /// Decides whether the command with this sequence number is new, a retry, or too far ahead.
     fn judge(&mut self, sequence: u64, outstanding_max: u64) -> Verdict {
         let answered = |reply| Verdict::Known(EntryReply::Session(reply));
         if sequence < self.first_outstanding {
@@ -169,7 +172,7 @@ impl Session {
             .refused
             .is_some_and(|(low, high)| (low..=high).contains(&sequence));
         if refused || sequence - self.first_outstanding >= outstanding_max {
-            // Remembered, so that a late duplicate of this command is refused too.
+            // Record the number, so that a late duplicate of this command is rejected too.
             let (low, high) = self.refused.unwrap_or((sequence, sequence));
             self.refused = Some((low.min(sequence), high.max(sequence)));
             return answered(SessionReply::TooManyOutstanding);
@@ -179,7 +182,7 @@ impl Session {
 
     /// Whether a session with these fields can exist after the last applied entry.
     fn is_valid(&self, applied: u64, settings: &SessionSettings) -> bool {
-        // The snapshot may be malicious, so check what is true after every command.
+        // The snapshot may be malicious, so check the invariants that hold after every command.
         let ascending = self
             .replies
             .iter()
@@ -199,13 +202,13 @@ impl Session {
     }
 }
 
-/// Sessions by the log index of their last command. No two sessions have the same.
+/// Session ids by the log index of their last command, which is unique to each session.
 type ByUse = BTreeMap<u64, SessionId>;
 
-/// The sessions of all users.
+/// An index of the open sessions by their owner, for fair eviction.
 #[derive(Clone, Default)]
 struct Users {
-    /// By owner, without users who have no sessions.
+    /// The sessions of each owner. Users without sessions have no entry.
     map: BTreeMap<Bytes, ByUse>,
     /// The owners by the number of their sessions.
     by_count: BTreeMap<usize, BTreeSet<Bytes>>,
@@ -223,20 +226,21 @@ impl Users {
 
     /// Removes a session from those of its owner.
     fn remove(&mut self, session: &Session) {
-        let Some(of_user) = self.map.get_mut(&session.owner) else {
-            return;
-        };
-
+        let of_user = self
+            .map
+            .get_mut(&session.owner)
+            .expect("each session is listed under its owner");
         of_user.remove(&session.last_used);
 
         let count = of_user.len();
-        // Otherwise, the map would grow with every user who ever had a session.
+        // Remove a user without sessions, or the map would grow with every user who ever had one.
         if count == 0 {
             self.map.remove(&session.owner);
         }
         self.recount(&session.owner, count + 1, count);
     }
 
+    /// Moves an owner to its new session count in `by_count`.
     fn recount(&mut self, owner: &Bytes, before: usize, now: usize) {
         if let Some(owners) = self.by_count.get_mut(&before) {
             owners.remove(owner);
@@ -261,11 +265,11 @@ pub struct SessionTable {
     settings: SessionSettings,
     map: BTreeMap<SessionId, Arc<Session>>,
     users: Users,
-    /// The last entry at which any session has lost its replies.
+    /// The last entry at which the replies of any session were dropped to free memory.
     forgot_at: Index,
     reply_count: u64,
     reply_bytes: u64,
-    /// Of the sessions without their replies.
+    /// The sum of the hashes of all sessions, without their replies.
     pub(super) session_hash: HashSum,
     reply_hash: HashSum,
 }
@@ -280,7 +284,7 @@ impl fmt::Debug for SessionTable {
 }
 
 impl SessionTable {
-    /// No sessions, after the entry `applied`.
+    /// Creates an empty table whose last applied entry is `applied`.
     #[must_use]
     pub fn new(settings: SessionSettings, applied: Index) -> Self {
         Self {
@@ -327,7 +331,7 @@ impl SessionTable {
             .finish()
     }
 
-    /// Opens the session of the entry at this index, for a user.
+    /// Opens a session for a user. Its id is `index`, the index of the registering entry.
     pub(super) fn register(&mut self, index: u64, user: &[u8]) -> SessionId {
         self.insert(Session::new(index, user));
         self.limit_sessions(index);
@@ -349,13 +353,16 @@ impl SessionTable {
         index: u64,
         Sender { numbers, user }: Sender<'_>,
     ) -> Verdict {
-        let session = self.map.get_mut(&numbers.session);
-        let session = session.filter(|session| session.is_for(user));
-        let Some(session) = session.map(Arc::make_mut) else {
+        let Some(session) = self
+            .map
+            .get_mut(&numbers.session)
+            .filter(|session| session.is_for(user))
+            .map(Arc::make_mut)
+        else {
             return Verdict::Known(EntryReply::Session(SessionReply::Expired));
         };
 
-        // The fields that change below are part of the hash.
+        // Take the session out of the table's hash, because hashed fields change below.
         self.session_hash.remove(session.hash());
         if session.owner.is_empty() && !user.is_empty() {
             self.users.remove(session);
@@ -364,8 +371,11 @@ impl SessionTable {
         }
 
         // The sessions are sorted by their last use, which changes now.
-        let of_user = self.users.map.get_mut(&session.owner);
-        let of_user = of_user.expect("each session is listed under its owner");
+        let of_user = self
+            .users
+            .map
+            .get_mut(&session.owner)
+            .expect("each session is listed under its owner");
         of_user.remove(&session.last_used);
         of_user.insert(index, session.id);
         session.last_used = index;
@@ -393,7 +403,8 @@ impl SessionTable {
         verdict
     }
 
-    /// The outcome of a command that was applied before, if its reply is still kept.
+    /// The cached reply to a command that was applied before, if its session still has a record of
+    /// it.
     pub(super) fn known(&self, Sender { numbers, user }: Sender<'_>) -> Option<EntryReply> {
         let session = self.map.get(&numbers.session)?;
         if !session.is_for(user) {
@@ -402,7 +413,7 @@ impl SessionTable {
         session.find(numbers.sequence).ok().map(Kept::reply)
     }
 
-    /// Keeps the reply to a command that was judged fresh, for its retries.
+    /// Caches the reply to a newly applied command, for its retries.
     pub(super) fn keep(&mut self, numbers: Numbers, reply: &Encoded) {
         let Some(session) = self.map.get_mut(&numbers.session).map(Arc::make_mut) else {
             return;
@@ -427,7 +438,7 @@ impl SessionTable {
         self.limit_replies(index, numbers.session);
     }
 
-    /// Closes a session of a user.
+    /// Closes a session, if the user may use it.
     pub(super) fn end_for(&mut self, id: SessionId, user: &[u8]) -> SessionReply {
         if self
             .map
@@ -442,7 +453,7 @@ impl SessionTable {
 
     /// Closes the sessions without an owner.
     pub(super) fn end_unowned(&mut self) {
-        // Copied, because `end` changes the table.
+        // Clone the ids, because `end` changes the table.
         let unowned = self.users.map.get(&b""[..]).cloned();
         for id in unowned.unwrap_or_default().into_values() {
             self.end(id);
@@ -465,8 +476,9 @@ impl SessionTable {
         SessionReply::Ended
     }
 
-    /// Ends sessions while there are too many. Always takes them from the user with the most, so
-    /// that one user cannot end the sessions of others. The session in use never ends.
+    /// Evicts sessions while there are too many. They always belong to the user with the most
+    /// sessions, so that one user cannot evict the sessions of others. The session in use is never
+    /// evicted.
     fn limit_sessions(&mut self, in_use: SessionId) {
         while self.map.len() as u64 > self.settings.sessions_max
             && let Some(oldest) = self.oldest_of_many(in_use)
@@ -475,16 +487,18 @@ impl SessionTable {
         }
     }
 
-    /// The least recently used session of the users who have the most.
+    /// Finds the least recently used session among the users with the most sessions.
     fn oldest_of_many(&self, in_use: SessionId) -> Option<SessionId> {
         let oldest = |owner| first_except(self.users.map.get(owner)?, in_use);
-        // The users with the most may have only the session in use. Then the next ones follow.
+        // If the users with the most sessions have only the session in use, continue with the next
+        // users.
         let mut most = self.users.by_count.values().rev();
         let found = most.find_map(|owners| owners.iter().filter_map(oldest).min());
         found.map(|(_, id)| id)
     }
 
-    /// Ends sessions if there are too many replies, and forgets replies if they are too large.
+    /// Evicts sessions if there are too many cached replies, and drops replies if they take too
+    /// much memory.
     fn limit_replies(&mut self, at: Index, in_use: SessionId) {
         // Even a forgotten reply takes memory, because its command must not be applied again.
         let count_max = self.settings.reply_bytes_max / 2 / KEPT_OVERHEAD_BYTES;
@@ -503,7 +517,8 @@ impl SessionTable {
         }
     }
 
-    /// The sessions that do not fit into a limit. The session in use does not count.
+    /// Chooses the sessions whose `amount` must go for the rest to fit into `limit`. The session in
+    /// use does not count.
     fn excess(&self, amount: fn(&Session) -> u64, limit: u64, in_use: SessionId) -> Vec<SessionId> {
         let others = self.map.values().filter(|session| session.id != in_use);
         let usages = others.map(|session| Usage {
@@ -515,7 +530,7 @@ impl SessionTable {
         choose_excess(usages, limit, limit / self.settings.sessions_max.max(1))
     }
 
-    /// Keeps only the numbers of a session's replies.
+    /// Drops the content of a session's cached replies, and keeps only their sequence numbers.
     fn forget_replies(&mut self, at: Index, id: SessionId) {
         let session = Arc::make_mut(self.map.get_mut(&id).expect("the session is open"));
         let freed = session.content_bytes();
@@ -539,7 +554,7 @@ impl SessionTable {
             .try_for_each(|session| write_packed(&**session, out))
     }
 
-    /// Writes what comes before the sessions.
+    /// Writes the table's header: toolkit version, applied index, settings, session count and hash.
     pub(super) fn write_head(&self, out: &mut dyn io::Write) -> io::Result<()> {
         let head = (
             self.applied.0,
@@ -563,12 +578,14 @@ impl SessionTable {
         self.map.contains_key(&id)
     }
 
-    /// The sessions that an entry after this one has opened or changed.
+    /// The ids of the sessions that entries after `index` have opened or changed.
     pub(super) fn ids_changed_after(&self, index: Index) -> Vec<SessionId> {
-        // Only in this rare case has a session changed without being used.
+        // Dropping replies is rare, and is the only change to a session that is not in use. It
+        // needs a full scan.
         if self.forgot_at > index {
             let all = self.map.values();
-            let changed = all.filter(|it| it.last_used > index.0 || it.forgot_at > index);
+            let changed =
+                all.filter(|session| session.last_used > index.0 || session.forgot_at > index);
             return changed.map(|session| session.id).collect();
         }
 
@@ -619,7 +636,7 @@ impl SessionTable {
             }
 
             session.reply_bytes = session.replies.iter().map(Kept::bytes).sum();
-            // The hashes are not in the snapshot.
+            // Recompute the hashes of the replies, which the snapshot does not contain.
             for kept in &mut session.replies {
                 *kept = Kept::new(session.id, kept.sequence, kept.reply.take());
                 table.reply_hash.add(kept.hash);
@@ -645,7 +662,7 @@ fn invalid(why: String) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, why)
 }
 
-/// Writes a value packed, after its length.
+/// Writes a packed value, prefixed with its length.
 fn write_packed<T: Serialize>(value: &T, out: &mut dyn io::Write) -> io::Result<()> {
     let packed = packed::pack_whole(value);
     let length = u32::try_from(packed.len()).map_err(io::Error::other)?;
@@ -659,7 +676,7 @@ fn read_packed<T: for<'a> Deserialize<'a>>(from: &mut dyn io::Read) -> io::Resul
     let mut length = [0; 4];
     from.read_exact(&mut length)?;
     let length = u32::from_le_bytes(length);
-    // Do not allocate `length` bytes in advance: a damaged length may be huge.
+    // Do not allocate `length` bytes in advance: a corrupt length may be huge.
     let mut packed = Vec::new();
     from.take(length.into()).read_to_end(&mut packed)?;
     let packed = Bytes::from(packed);
@@ -671,7 +688,7 @@ fn read_packed<T: for<'a> Deserialize<'a>>(from: &mut dyn io::Read) -> io::Resul
 
 #[cfg(test)]
 impl SessionTable {
-    /// Compares what is kept up to date step by step with a new calculation.
+    /// Asserts that the incrementally updated hashes, counters and indexes equal recomputed ones.
     pub(super) fn check(&self) {
         // Comparing replicas would not find a mistake in an update, because all of them make it.
         let mut hash = HashSum::default();
@@ -703,9 +720,13 @@ impl SessionTable {
         let counts = self.map.values().map(|session| session.reply_count());
         assert_eq!(self.reply_count, counts.sum::<u64>());
 
-        let kept = self.users.map.iter();
-        let kept = kept.map(|(owner, of_user)| (owner, of_user.len()));
-        assert_eq!(kept.collect::<BTreeMap<_, _>>(), of_users);
+        let indexed_counts: BTreeMap<_, _> = self
+            .users
+            .map
+            .iter()
+            .map(|(owner, of_user)| (owner, of_user.len()))
+            .collect();
+        assert_eq!(indexed_counts, of_users);
 
         let mut by_count = BTreeMap::<usize, BTreeSet<Bytes>>::new();
         for (owner, count) in of_users {

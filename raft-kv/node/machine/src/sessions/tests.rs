@@ -297,7 +297,7 @@ proptest! {
     #[ignore = "slow; use cargo xtask test"]
     fn a_snapshot_contains_the_sessions(
         steps in prop::collection::vec((0..12_u8, 1..12_u64, 1..8_u64, 0..900_usize), 1..80),
-        damaged_from in 0..16_usize,
+        first_corrupt_byte in 0..16_usize,
     ) {
         let settings = SessionSettings {
             sessions_max: 4,
@@ -337,12 +337,12 @@ proptest! {
         let mut again = Vec::new();
         restored.snapshot().write_to(&mut again).unwrap();
         prop_assert_eq!(again, written.clone());
-        // No damage goes unnoticed, but for the state machine's own 8 bytes. Each case damages one
-        // of 16 bytes.
-        for at in (damaged_from..written.len() - 8).step_by(16) {
-            let mut damaged = written.clone();
-            damaged[at] ^= 1;
-            prop_assert!(sessions.empty().restore(last, &mut &damaged[..]).is_err(), "byte {}", at);
+        // All corruption is detected, except in the state machine's own 8 bytes. Each case corrupts
+        // one of 16 bytes.
+        for at in (first_corrupt_byte..written.len() - 8).step_by(16) {
+            let mut corrupt = written.clone();
+            corrupt[at] ^= 1;
+            prop_assert!(sessions.empty().restore(last, &mut &corrupt[..]).is_err(), "byte {}", at);
         }
     }
 }

@@ -1,4 +1,5 @@
-//! Tests for every [`State`].
+//! Assertions with which applications test that a [`State`] is deterministic, and survives an
+//! upgrade.
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -113,7 +114,8 @@ pub fn assert_convertible<Old: State, New: State>(
     }
 }
 
-/// Checks that a command of an upgraded node would not stop the others.
+/// Asserts that the old version can decode a command that an upgraded node may propose during the
+/// upgrade.
 fn assert_readable<Old: State, New: State>(command: &New::Command, number: u64) {
     if New::needs(command) > Old::VERSION {
         return;
@@ -129,7 +131,8 @@ fn to_bytes<V: Serialize>(what: Subject, value: &V) -> Vec<u8> {
     encode(what, value).unwrap_or_else(|error| panic!("{error}"))
 }
 
-/// What members compare. A node encodes the value too.
+/// Returns a function that hashes a value as the divergence check does. It also encodes the value,
+/// as a node would.
 fn hasher<V: Serialize + DeserializeOwned + 'static>(what: Subject) -> impl Fn(&V) -> u64 {
     let shape = Shape::of::<V>();
     move |value| {

@@ -16,24 +16,25 @@ use super::encoding::{Subject, decode, encode, skipped_bytes, verify};
 use crate::hash::{ItemHash, Kind, Shape, hash_value, part_hashes};
 use crate::{ApplyError, StateMachine, StateSnapshot};
 
-/// The last byte of a command for the state.
+/// The last byte of an application's command, which goes to [`State::apply`].
 const COMMAND: u8 = 0;
-/// The last byte of a command that raises the version in force.
+/// The last byte of a command that upgrades the cluster version.
 const RAISE: u8 = 1;
-/// The first byte of the reason why an output is missing. No encoded value starts with it.
+/// The first byte of the error message that replaces an output which cannot be encoded. No encoded
+/// value starts with this byte.
 const NO_OUTPUT: u8 = 0xff;
 
-/// The advice for a node whose types do not fit what it has to read.
+/// The advice for a node whose types cannot decode the stored state or commands.
 const TYPE_CHANGED: &str = "if a type was changed, start a program whose types can read this, such as the one that wrote it";
 const CONVERT: &str = "To change the state on purpose, let `State::convert` of a new `VERSION` decode the complete old type";
 const KEEP_COMMANDS: &str = "A new command needs a new `VERSION`. Old commands are not converted: keep their types, and add a `serde(alias)` for each old name";
 
-/// The node does nothing else while it encodes a state. If that takes longer, it is logged. The
-/// shortest election timeout is a second by default.
+/// The time for encoding a state above which the node logs a warning, because encoding blocks the
+/// node. The shortest election timeout is a second by default.
 const ENCODE_MAX: Duration = Duration::from_millis(250);
 
-/// A conversion is repeated until it has read this much. A map with two keys needs many repeats to
-/// show that its order is random.
+/// The total input size up to which a conversion is repeated, to test that it is deterministic. A
+/// map with two keys needs many repeats to show that its order is random.
 const CONVERTED_BYTES: usize = 1 << 20;
 const REPEATS_MAX: usize = 24;
 
@@ -42,9 +43,9 @@ const REPEATS_MAX: usize = 24;
 #[derive(Debug)]
 pub struct Machine<T> {
     state: T,
-    /// The version in force. It rises when all members support the next one.
+    /// The current cluster version. It rises when all members support the next one.
     version: u16,
-    /// How snapshots are encoded, by the toolkit version in force.
+    /// The encoding of snapshots, which depends on the current toolkit version.
     snapshot_subject: Subject,
     /// The hash of the last output.
     output_hash: u64,
@@ -82,8 +83,9 @@ impl OldState<'_> {
         decode(Subject::of_stored_state::<Old>(self.encoded), self.encoded)
     }
 
-    /// Calls [`State::convert`] several times. Each decoded `HashMap` has another order, so this
-    /// finds a conversion that keeps that order.
+    /// Converts the state with [`State::convert`], and repeats the conversion to check that it is
+    /// deterministic. Each decoded `HashMap` has another order, so this finds a conversion that
+    /// keeps that order.
     pub(super) fn convert<T: State>(&self, shape: &Shape) -> Result<T, StateError> {
         let state = T::convert(self)?;
         let hash = hash_value(&state, shape);
@@ -116,7 +118,7 @@ impl OldState<'_> {
 }
 
 impl<T: State> Machine<T> {
-    /// The state.
+    /// The application's state.
     pub fn state(&self) -> &T {
         &self.state
     }
@@ -140,8 +142,8 @@ impl<T: State> Machine<T> {
         Ok(encoded.into())
     }
 
-    /// Decodes a command from the log. Returns `None` if the entry only raises the cluster version,
-    /// or cannot be decoded.
+    /// Decodes a command from the log. Returns `None` if the entry only upgrades the cluster
+    /// version, or cannot be decoded.
     pub fn decode_command(command: &[u8]) -> Option<T::Command> {
         match command.split_last() {
             Some((&COMMAND, command)) => decode(Subject::Command, command).ok(),
@@ -149,15 +151,17 @@ impl<T: State> Machine<T> {
         }
     }
 
-    /// Encodes an output, and notes its hash.
+    /// Encodes an output, and records its hash.
     fn encode_output(&mut self, output: &T::Output) -> Vec<u8> {
         match encode(Subject::Output, output) {
             Ok(encoded) => {
-                // Only now is it known that the output is not nested too deeply.
+                // Hash only after encoding, which has checked that the output is not nested too
+                // deeply.
                 self.output_hash = hash_value(output, &self.output_shape).unwrap_or_default();
                 encoded
             }
-            // This concerns only the caller. It must not stop the cluster.
+            // An output that cannot be encoded affects only its caller, and must not stop the
+            // cluster.
             Err(error) => [&[NO_OUTPUT], error.0.as_bytes()].concat(),
         }
     }
@@ -246,7 +250,7 @@ impl<T: State> StateMachine for Machine<T> {
         }
     }
 
-    /// A restore creates a new value.
+    /// Always false, because a restore decodes a new value.
     fn may_share_state(&self) -> bool {
         false
     }
@@ -284,7 +288,7 @@ impl<T: State> StateMachine for Machine<T> {
     fn snapshot(&self) -> StateSnapshot {
         let begun = Instant::now();
         let subject = self.snapshot_subject;
-        // Encoded now, because the state changes while the snapshot is written.
+        // Encode the state now, because it changes while the snapshot is written.
         let state = encode(subject, &self.state);
         let took = begun.elapsed();
         if took > ENCODE_MAX {
@@ -340,11 +344,12 @@ impl<T: State> StateMachine for Machine<T> {
             )),
             Ordering::Greater => Err(too_new(version, T::VERSION)),
         };
-        // With this kind of error, the node reports the state of another program, and not damage.
+        // With the kind `Unsupported`, the node reports the state of another application, and not
+        // corruption.
         self.state = state.map_err(|why| io::Error::new(io::ErrorKind::Unsupported, why))?;
 
-        // The version in force stays that of the snapshot, although the state is converted. Only a
-        // command raises it, at the same entry on all nodes.
+        // Keep the snapshot's cluster version, although the state is converted. Only a command
+        // upgrades it, at the same entry on all nodes.
         self.version = in_force;
         Ok(())
     }

@@ -69,7 +69,7 @@ pub use machine::{Machine, OldState, StateError};
 ///    indexes, and a node without a snapshot replays the log from the new default state. So the
 ///    converted state must always equal the state that the new version reaches with the same
 ///    commands. [`assert_convertible`] tests this, with the old type in a module of its own. The
-///    rule covers bug fixes too, so add a new command for changed behavior. A new build refuses to
+///    rule covers bug fixes too, so add a new command for changed behavior. A new build does not
 ///    start if replaying its log produces different outputs than before.
 ///
 /// Then do a rolling upgrade: restart one node at a time with the new version. New commands wait
@@ -80,7 +80,7 @@ pub use machine::{Machine, OldState, StateError};
 /// them. Afterwards each node takes a snapshot in the new format. So `convert` only has to support
 /// the previous version, and the versions of the backups that you keep.
 ///
-/// The guide of `raft-node` shows a second version of a program, and a test of the upgrade.
+/// The guide of `raft-node` shows a second version of an application, and a test of the upgrade.
 pub trait State: Default + Serialize + DeserializeOwned + Send + 'static {
     /// An operation on the state, which is replicated as a log entry. Make it an enum, even with
     /// one variant, because only an enum lets you add commands later.

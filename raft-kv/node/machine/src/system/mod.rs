@@ -1,4 +1,4 @@
-//! What depends on the operating system: the files, pipes and devices that hold backups.
+//! Platform-specific access to the files, pipes and devices that hold backups.
 
 #[cfg(unix)]
 mod unix;

@@ -1,11 +1,11 @@
-//! Linux, macOS and other Unix systems.
+//! Access to backup files, pipes and devices on Linux, macOS and other Unix systems.
 
 use std::fs::{File, Metadata, OpenOptions};
 use std::io;
 use std::os::fd::AsFd;
 use std::os::unix::fs::{FileExt, FileTypeExt, MetadataExt, OpenOptionsExt};
 
-/// What errors call a file in the directory for temporary files.
+/// The name of an unnamed temporary file in error messages.
 pub(crate) const TEMPORARY_FILE: &str = "a temporary file in $TMPDIR";
 
 /// Options that create a file which only its owner can read.
@@ -15,7 +15,7 @@ pub(crate) fn private_file() -> OpenOptions {
     options
 }
 
-/// Creates a file in memory. Only Linux can.
+/// Creates an anonymous file in memory. Returns `None` on systems other than Linux.
 pub(crate) fn memory_file() -> Option<File> {
     cfg_select! {
         target_os = "linux" => {
@@ -40,7 +40,7 @@ pub(crate) fn is_pipe(found: &Metadata) -> bool {
     found.file_type().is_fifo()
 }
 
-/// Whether this is a device such as `/dev/null` or a terminal.
+/// Whether the file is a character device, such as `/dev/null` or a terminal.
 pub(crate) fn is_char_device(found: &Metadata) -> bool {
     found.file_type().is_char_device()
 }
@@ -53,7 +53,7 @@ pub(crate) fn stdout() -> io::Result<File> {
     io::stdout().as_fd().try_clone_to_owned().map(File::from)
 }
 
-/// Returns standard output if it is this file.
+/// Returns standard output if it refers to the file with this metadata.
 pub(crate) fn stdout_if(found: &Metadata) -> Option<File> {
     let stdout = stdout().ok()?;
     let own = stdout.metadata().ok()?;

@@ -1,4 +1,4 @@
-//! Windows. `unix.rs` says what each item is for.
+//! Access to backup files and pipes on Windows. `unix.rs` documents each item.
 //!
 //! A path counts as a regular file here. Only `-` leads to a pipe.
 
@@ -8,7 +8,7 @@ use std::os::windows::io::AsHandle;
 
 pub(crate) const TEMPORARY_FILE: &str = "a temporary file in %TMP%";
 
-/// A new file inherits the access rights of its directory.
+/// Returns the default options, because a new file inherits the permissions of its directory.
 pub(crate) fn private_file() -> OpenOptions {
     OpenOptions::new()
 }
@@ -22,7 +22,8 @@ pub(crate) fn read_exact_at(mut file: &File, buf: &mut [u8], offset: u64) -> io:
     file.read_exact(buf)
 }
 
-/// The metadata would call a pipe a regular file.
+/// Whether an open file is on a disk. This asks for the handle's type, because the metadata reports
+/// a pipe as a regular file.
 pub(crate) fn is_on_disk(file: &File) -> io::Result<bool> {
     Ok(winapi_util::file::typ(file)?.is_disk())
 }

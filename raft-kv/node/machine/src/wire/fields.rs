@@ -1,4 +1,4 @@
-//! Fields that several encodings have.
+//! The fields that several encodings share: log ids, identities of snapshot files, and addresses.
 
 use std::collections::BTreeMap;
 
@@ -46,7 +46,7 @@ pub fn read_file(reader: &mut Reader) -> Result<SnapshotFile, DecodeError> {
     })
 }
 
-/// Nodes with their addresses.
+/// A list of node ids and their addresses, in the form that is packed.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct PackedAddresses(#[serde(deserialize_with = "packed::list")] Vec<(u64, String)>);
 
@@ -57,10 +57,10 @@ impl PackedAddresses {
         Self(addresses.map(|(node, at)| (node.0, at.clone())).collect())
     }
 
-    /// The decoded addresses.
+    /// Validates the decoded addresses, and returns them by node id.
     ///
     /// # Errors
-    /// If one is too long.
+    /// Fails if an address is too long.
     pub fn check(self) -> Result<BTreeMap<NodeId, String>, DecodeError> {
         let check = |(node, address): (u64, String)| match address.len() {
             ..=ADDRESS_BYTES_MAX => Ok((NodeId(node), address)),

@@ -1,4 +1,4 @@
-//! Memberships, and the payloads of log entries.
+//! The encodings of memberships and of the payloads of log entries.
 
 use bytes::{BufMut, Bytes};
 use raft_core::{
@@ -75,7 +75,7 @@ fn encode_membership(membership: &Membership) -> Bytes {
 
 fn decode_membership(bytes: Bytes) -> Result<Membership, DecodeError> {
     let packed = Reader::new(WHAT, bytes)?.rest_taken();
-    // It has six lists.
+    // A membership has six lists of at most `MEMBERS_MAX` elements each.
     let packed: PackedMembership = unpack(WHAT, &packed, 6 * MEMBERS_MAX)?;
 
     let ids = |nodes: Vec<u64>| nodes.into_iter().map(NodeId).collect();
@@ -104,7 +104,7 @@ fn decode_membership(bytes: Bytes) -> Result<Membership, DecodeError> {
     })
 }
 
-/// What is wrong with a membership, without the ids of its nodes.
+/// Describes an invalid membership with a static message, which names no node.
 fn describe(error: MembershipError) -> &'static str {
     match error {
         MembershipError::NoVoter => "a membership needs at least one voter",
@@ -126,7 +126,7 @@ pub fn put_membership(out: &mut Vec<u8>, membership: &Membership) {
 /// Reads what [`put_membership`] appends.
 ///
 /// # Errors
-/// What is wrong with the bytes.
+/// Fails if the bytes end too early, or do not encode a valid membership.
 pub fn read_membership(reader: &mut Reader) -> Result<Membership, DecodeError> {
     decode_membership(reader.take_u32()?)
 }
@@ -136,7 +136,7 @@ pub fn read_membership(reader: &mut Reader) -> Result<Membership, DecodeError> {
 #[must_use]
 pub fn cluster_id(initial_membership: &Membership) -> ClusterId {
     let mut hash = hmac_sha256::Hash::new();
-    // With this text, the hash of the same bytes for another purpose is different.
+    // The prefix separates this hash from hashes of the same bytes for other purposes.
     hash.update(b"raft-kv cluster identity 1\n");
     hash.update(encode_membership(initial_membership));
 

@@ -19,13 +19,13 @@ pub use snapshot_heads::{
     read_head_before_ids, read_restored_state_head, read_snapshot_head,
 };
 
-/// The most members in a list.
+/// The maximum number of members in an encoded list.
 pub const MEMBERS_MAX: usize = Membership::MEMBERS_MAX;
-/// The longest address, in bytes.
+/// The maximum length of an address, in bytes.
 pub const ADDRESS_BYTES_MAX: usize = Membership::CONTEXT_BYTES_MAX;
 
-/// The longest header of a snapshot, in bytes, without its first eight. Two memberships of the
-/// maximum size fit.
+/// The maximum size of a snapshot's header, not counting its first eight bytes. Two memberships of
+/// the maximum size fit.
 pub const SNAPSHOT_HEAD_BYTES_MAX: usize = 1 << 18;
 
 /// The identity of a snapshot file. Files with equal identities have equal content, on every node.
@@ -42,7 +42,7 @@ pub struct SnapshotFile {
 /// The initial state of a restored cluster. Equal values mean equal files, on every node.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct RestoredState {
-    /// The backup that it was created from.
+    /// The backup from which the state was restored.
     pub source: SnapshotFile,
     /// The snapshot file. Its last entry is far after that of the backup.
     pub file: SnapshotFile,
@@ -53,7 +53,7 @@ pub struct RestoredState {
 pub struct RestoredStateHead {
     /// The cluster of the backup.
     pub source_cluster: ClusterId,
-    /// The backup.
+    /// The identity of the backup file.
     pub source: SnapshotFile,
     /// The first members of the new cluster, with their addresses.
     pub initial_members: BTreeMap<NodeId, String>,

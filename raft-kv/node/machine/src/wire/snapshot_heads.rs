@@ -47,8 +47,9 @@ pub fn encode_snapshot_head(head: &SnapshotHead) -> Bytes {
     end_head(put_snapshot_head(head))
 }
 
-/// Encodes the header of a checkpoint, and the ids of its parts. A checkpoint is a snapshot that
-/// leaves parts of the state in other files. Only the state machine knows the form of the list.
+/// Encodes the header of a checkpoint, and the ids of its items. A checkpoint is a snapshot that
+/// leaves the items of the state in other files. Only the state machine knows the format of the
+/// list of ids.
 #[must_use]
 pub fn encode_checkpoint_head(head: &SnapshotHead, ids: &Bytes) -> [Bytes; 2] {
     let mut out = put_snapshot_head(head);
@@ -69,13 +70,13 @@ fn put_snapshot_head(head: &SnapshotHead) -> Vec<u8> {
 /// Like [`read_head_and_ids`], but returns only the header.
 ///
 /// # Errors
-/// See there.
+/// Like [`read_head_and_ids`].
 pub fn read_snapshot_head(from: &mut dyn Read) -> io::Result<SnapshotHead> {
     read_head_and_ids(from).map(|(head, _)| head)
 }
 
-/// Reads everything of a snapshot that comes before the state: its header, and if it is a
-/// checkpoint, the encoded ids of its parts.
+/// Reads everything that precedes the state in a snapshot: the header, and for a checkpoint, the
+/// encoded ids of its items.
 ///
 /// # Errors
 /// Errors of the reader, or [`io::ErrorKind::InvalidData`] with a [`DecodeError`].
@@ -88,7 +89,7 @@ pub fn read_head_and_ids(from: &mut dyn Read) -> io::Result<(SnapshotHead, Optio
 /// Like [`read_head_and_ids`], but stops before the ids, and returns the length of their list.
 ///
 /// # Errors
-/// See there.
+/// Like [`read_head_and_ids`].
 pub fn read_head_before_ids(from: &mut dyn Read) -> io::Result<(SnapshotHead, Option<u64>)> {
     let mut reader = read_head(SNAPSHOT_HEAD, from)?;
     let cluster = ClusterId(reader.cluster()?);
@@ -115,7 +116,7 @@ pub fn read_head_before_ids(from: &mut dyn Read) -> io::Result<(SnapshotHead, Op
     Ok((head, ids_bytes))
 }
 
-/// The version, and space for the length of the rest, which is known at the end.
+/// Begins a header with the version, and a placeholder for the length that [`end_head`] fills in.
 fn begin_head() -> Vec<u8> {
     let mut out = Vec::with_capacity(256);
     out.put_slice(&[DATA_VERSION, 0, 0, 0, 0, 0, 0, 0]);
@@ -148,7 +149,7 @@ fn read_head(what: &'static str, from: &mut dyn Read) -> io::Result<Reader> {
     Ok(Reader::part(what, read_bytes(from, length as u64)?))
 }
 
-/// Allocates no memory for bytes that do not arrive.
+/// Reads exactly `length` bytes. The length is untrusted, so no memory is allocated in advance.
 fn read_bytes(from: &mut dyn Read, length: u64) -> io::Result<Bytes> {
     let mut bytes = Vec::new();
     if from.take(length).read_to_end(&mut bytes)? as u64 == length {

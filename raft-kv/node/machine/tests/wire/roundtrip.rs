@@ -10,7 +10,7 @@ proptest! {
     #![proptest_config(ProptestConfig { failure_persistence: None, ..Default::default() })]
 
     #[test]
-    fn payloads(payload in payload()) {
+    fn entry_payloads_round_trip(payload in payload()) {
         let (kind, bytes) = wire::encode_payload(&payload);
         prop_assert_eq!(wire::decode_payload(kind, bytes), Ok(payload));
     }

@@ -7,22 +7,25 @@ use raft_net_tcp::{Certificate, Security};
 use super::{ADMIN, NODE, Token, TokenHash};
 use crate::wire::{DecodeError, packed};
 
-/// The longest part of a handshake in which a client names its user, in bytes.
+/// The maximum size of a client's hello, the part of the handshake that names its user, in bytes.
 pub const HELLO_BYTES_MAX: usize = 256;
 
+/// The first byte of a client's hello.
 const VERSION: u8 = 1;
-/// The first byte if a node acts for a user whom only a common name proves. The rest is the same.
+/// The first byte of the hello if a node acts for a user who was authenticated only by a
+/// certificate's common name. The other fields are those of an ordinary hello.
 const BY_COMMON_NAME: u8 = 3;
 
-/// Who sends the requests of a connection. It does not change while the connection is open.
+/// The authenticated identity of a client connection. It does not change while the connection is
+/// open.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Caller {
     /// The name of the user; empty on a connection without TLS.
     pub user: Bytes,
-    /// The hash of the token that proves it. It is valid only while the access document contains
-    /// it. None if a certificate proves the user.
+    /// The hash of the token that authenticates the user, or `None` if a certificate does. The
+    /// token is valid only while the access document contains it.
     pub token: Option<TokenHash>,
-    /// Whether it is a node that acts for no user. Its commands have no name.
+    /// Whether the caller is a node that acts for no user. Its commands have an empty principal.
     pub is_node: bool,
     /// Whether only the common name of a certificate proves the user. A company's CA may issue any
     /// common name, so that is never enough for an administrator.
@@ -30,8 +33,9 @@ pub struct Caller {
 }
 
 impl Caller {
-    /// The user that a certificate is for, by its DNS names or else by its common name. A node
-    /// removes the common name from the certificates of its clients, unless it is told to trust it.
+    /// Identifies the user of a certificate, by its DNS names or else by its common name. A node
+    /// removes the common name from client certificates, unless it is configured to trust that
+    /// name.
     pub fn of_certificate(certificate: &Certificate) -> Option<(&str, Self)> {
         let by_dns_name = certificate.user();
         let user = by_dns_name.or_else(|| {
@@ -48,8 +52,8 @@ impl Caller {
         Some((user, caller))
     }
 
-    /// Identifies a client by its part of the handshake, and by how the connection is secured. None
-    /// if the client does not prove who it is.
+    /// Authenticates a client by its hello and by the TLS state of its connection. Returns `None`
+    /// if the client does not prove its identity.
     pub fn identify(hello: &Bytes, security: &Security) -> Option<Self> {
         let certificate = security.certificate.as_ref();
         let is_node = certificate.is_some_and(Certificate::is_any_node);
@@ -68,20 +72,21 @@ impl Caller {
         }
 
         let (user, token) = decode_hello(hello).ok()?;
-        // Without TLS, anyone could have sent this.
+        // Without TLS, anyone could have sent the hello, so it proves nothing.
         if !security.tls {
             return None;
         }
 
-        // Only a node may say this. Forwarding passes no token on for such a caller, so a client
-        // could use it to keep a connection after its token is revoked.
+        // Only a node may claim authentication by common name. Forwarding passes no token on for
+        // such a caller, so a client could use the claim to keep a connection after its token is
+        // revoked.
         let by_common_name = hello.first() == Some(&BY_COMMON_NAME);
         if by_common_name && (!is_node || token.is_some()) {
             return None;
         }
 
         let is_proven = match &token {
-            // A wrong token is refused, even if the certificate is good.
+            // Another user's token is rejected, even if the certificate is valid.
             Some(token) => token.user() == user,
             None => is_node || certificate.is_some_and(|certificate| certificate.is_user(&user)),
         };
@@ -90,7 +95,7 @@ impl Caller {
             return (token.is_none() && certified == user).then_some(caller);
         }
 
-        // It acts for this user, even if its certificate is that of a node.
+        // The caller acts as the named user, even if it has a node's certificate.
         Some(Self {
             user: user.into(),
             token: token.as_ref().map(Token::hash),
@@ -99,39 +104,39 @@ impl Caller {
         })
     }
 
-    /// The name that its commands have to contain.
+    /// The principal that this caller's commands must contain: the user name, or empty for a node.
     pub fn principal(&self) -> &[u8] {
         if self.is_node { &[] } else { &self.user }
     }
 }
 
-/// Encodes what a client says about itself in the handshake.
+/// Encodes a client's hello: the user name and optional token that it sends in the handshake.
 #[must_use]
 pub fn encode_hello(user: &str, token: Option<&Token>) -> Bytes {
     packed::pack_whole(&(VERSION, user, token.map(Token::secret)))
 }
 
-/// Encodes what a node says in the handshake for a user whom only a common name proves. So the
-/// member that carries out a request applies the same limits.
+/// Encodes the hello that a node sends on behalf of a user who was authenticated only by a common
+/// name. The member that executes the request then applies the same restrictions.
 #[must_use]
 pub fn encode_common_name_hello(user: &str) -> Bytes {
     packed::pack_whole(&(BY_COMMON_NAME, user, None::<&str>))
 }
 
-/// Decodes the user's name, and the token if there is one.
+/// Decodes a client's hello into the user name and the optional token.
 ///
 /// # Errors
-/// What is wrong with the bytes.
+/// Fails if the hello is too long, malformed, or of an unknown version.
 pub fn decode_hello(hello: &Bytes) -> Result<(String, Option<Token>), DecodeError> {
     let what = "client's part of the handshake";
     let malformed = |detail| DecodeError::Malformed { what, detail };
 
-    // Anybody can send this, so it is limited before anything is decoded.
+    // The hello comes from an unauthenticated client, so check its size before decoding.
     if hello.len() > HELLO_BYTES_MAX {
         return Err(malformed("it is too long"));
     }
 
-    // The version comes first, because nothing else of a newer one can be read.
+    // Check the version first, because the rest of a newer hello cannot be decoded.
     match hello.first() {
         Some(&(VERSION | BY_COMMON_NAME)) => {}
         Some(&version) => {
@@ -227,8 +232,9 @@ mod tests {
     fn a_common_name_proves_only_an_ordinary_user() {
         let identify = |user, names, common_name: &str| {
             let mut security = certified(names);
-            let with_name = |it: Certificate| it.with_common_name(Some(common_name.into()));
-            security.certificate = security.certificate.map(with_name);
+            security.certificate = security
+                .certificate
+                .map(|certificate| certificate.with_common_name(Some(common_name.into())));
             Caller::identify(&encode_hello(user, None), &security)
         };
 

@@ -1,4 +1,4 @@
-//! The names of users, and how a client proves its name. What a user may do is up to the service.
+//! User names and client authentication. Authorization is up to the service.
 
 mod caller;
 mod token;
@@ -18,8 +18,8 @@ pub const MONITOR: &str = "monitor";
 /// passwords and tokens.
 pub const BACKUP: &str = "backup";
 
-/// Whether a user may see how much data there is while access is closed. Others could learn the
-/// length of each new value from it.
+/// Whether a user may see the size of the data while authentication is enabled. Other users could
+/// infer the length of each new value from that size.
 #[must_use]
 pub fn may_monitor(user: &[u8]) -> bool {
     [ADMIN, MONITOR, NODE]
@@ -27,11 +27,12 @@ pub fn may_monitor(user: &[u8]) -> bool {
         .any(|name| name.as_bytes() == user)
 }
 
-/// A node that acts for no user, such as for its status page. No user can have this name. It is
-/// known, but has no rights, so that a request without a user cannot use those of the node.
+/// The pseudo-user of a node that acts for no user, such as for its web UI. No real user can have
+/// this name. It counts as a known user without permissions, so that a request without a user
+/// cannot borrow the node's permissions.
 pub const NODE: &str = "(node)";
 
-/// The longest name of a user or a role.
+/// The maximum length of a user name or a role name, in bytes.
 pub const NAME_BYTES_MAX: usize = 63;
 
 /// Checks the name of a user or a role: 1 to 63 ASCII letters, digits and signs of `-_.@:/+=`, with
@@ -39,7 +40,7 @@ pub const NAME_BYTES_MAX: usize = 63;
 /// [some names](raft_net_tcp::is_user_name) fit into a certificate.
 ///
 /// # Errors
-/// What is wrong, in words.
+/// Returns a message that explains the rules for names.
 pub fn check_name(name: &str) -> Result<(), String> {
     const SIGNS: &str = "-_.@:/+=";
     let fits = |c: char| c.is_ascii_alphanumeric() || SIGNS.contains(c);
@@ -54,18 +55,20 @@ pub fn check_name(name: &str) -> Result<(), String> {
     ))
 }
 
-/// Whether a user who has `own` may take more, while `left` is free. One user gets at most half,
-/// and cannot keep the others out.
+/// Whether a user who holds `held` units of a shared resource may take more, while `free` units are
+/// left. One user gets at most half, and so cannot starve the others.
 #[must_use]
 pub fn is_fair(user: &[u8], own: usize, left: usize) -> bool {
     !has_limited_share(user) || own < left
 }
 
-/// False for `admin`, and for clients without TLS, which are no users.
+/// Whether a user is limited to a fair share of common resources. `admin` is not, and neither are
+/// clients without TLS, which have no user.
 #[must_use]
 pub fn has_limited_share(user: &[u8]) -> bool {
     !user.is_empty() && user != ADMIN.as_bytes()
 }
 
-/// The target of audit records. Changed keys have the level DEBUG, and all others INFO.
+/// The `tracing` target of audit records. Key changes have the level DEBUG, and all other records
+/// INFO.
 pub const AUDIT: &str = "raft_kv::audit";

@@ -1,4 +1,4 @@
-//! Tokens, which prove who a client is without a certificate.
+//! Tokens, which authenticate a client without a certificate.
 //!
 //! A token is a random secret that the command line creates. The cluster stores only its SHA-256
 //! hash, which is enough for a random secret. Users cannot choose tokens. Clients of etcd can
@@ -10,9 +10,9 @@ use serde::{Deserialize, Serialize};
 
 use super::check_name;
 
-/// Scanners for secrets find tokens by it.
+/// The prefix of every token, by which secret scanners recognize leaked tokens.
 const PREFIX: &str = "rkv_";
-/// The number of random letters and digits. Together they are one of 2^256 secrets.
+/// The number of random letters and digits in a token, enough for 2^256 different secrets.
 const SECRET_LETTERS: usize = 43;
 const ALPHABET: &[u8; 62] = b"0123456789ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz";
 
@@ -39,7 +39,7 @@ impl Token {
         while text.len() < length {
             let mut byte = [0];
             getrandom::fill(&mut byte).map_err(io::Error::other)?;
-            // Skip higher numbers, so that all letters are equally likely.
+            // Discard values beyond the alphabet, so that all letters are equally likely.
             let letter = byte.first().map(|byte| usize::from(byte & 63));
             if let Some(letter) = letter.and_then(|letter| ALPHABET.get(letter)) {
                 text.push(char::from(*letter));
@@ -84,13 +84,13 @@ impl Token {
         &self.user
     }
 
-    /// The secret text. Do not print or log it, except for the user.
+    /// The token's secret text. Never log it, and show it only to its user.
     #[must_use]
     pub fn secret(&self) -> &str {
         &self.text
     }
 
-    /// The hash that the cluster stores.
+    /// The token's hash, which the cluster stores instead of the secret.
     #[must_use]
     pub fn hash(&self) -> TokenHash {
         TokenHash::of(&self.text)
@@ -124,7 +124,7 @@ impl TokenHash {
         self.0.iter().map(|byte| format!("{byte:02x}")).collect()
     }
 
-    /// Reads the digits of [`to_hex`](Self::to_hex).
+    /// Parses a hash in the format of [`to_hex`](Self::to_hex).
     #[must_use]
     pub fn from_hex(text: &str) -> Option<Self> {
         let mut hash = [0; 32];

@@ -1,7 +1,7 @@
 //! Buffers for encoding and decoding. [`Chunks`] collects a message to send, and [`Reader`] reads
 //! the fields of a received one. All numbers are little-endian.
 //!
-//! The reader checks each length against the bytes that are there.
+//! The reader checks each length against the remaining bytes.
 
 use std::cell::Cell;
 
@@ -18,26 +18,27 @@ pub const SHARE_BYTES_MIN: usize = 1024;
 const SCRATCH_BYTES_MAX: usize = 4096;
 
 thread_local! {
-    /// Reused, because growing a new buffer for each small message would cost more than encoding
-    /// it.
+    /// This thread's encoding buffer. It is reused, because growing a new buffer for each small
+    /// message would cost more than encoding the message.
     static SCRATCH: Cell<Vec<u8>> = const { Cell::new(Vec::new()) };
 }
 
-/// Returns an empty buffer to encode into. [`seal`] takes it back.
+/// Returns an empty buffer to encode into. [`finish_buffer`] recycles it.
 pub fn open() -> Vec<u8> {
     // The thread-local value no longer exists while a thread ends.
     SCRATCH.try_with(Cell::take).unwrap_or_default()
 }
 
-/// Returns the encoded bytes, in an allocation of exactly their length.
+/// Converts an encoding buffer to `Bytes`. A small buffer is copied to an allocation of its exact
+/// length, and recycled.
 pub fn seal(mut open: Vec<u8>) -> Bytes {
-    // Too large to keep, so it needs no copy.
+    // A large buffer is not recycled, so it needs no copy.
     if open.len() > SCRATCH_BYTES_MAX {
         return open.into();
     }
 
     let sealed = Bytes::copy_from_slice(&open);
-    // The thread would keep a larger buffer until it ends.
+    // Recycle only a small buffer, because the thread keeps it until it ends.
     if open.capacity() <= SCRATCH_BYTES_MAX {
         open.clear();
         let _ = SCRATCH.try_with(|scratch| scratch.set(open));
@@ -95,7 +96,7 @@ pub struct Reader {
 }
 
 impl Reader {
-    /// Reads an encoding after its version, which must be known.
+    /// Creates a reader, and consumes the version byte, which must be [`VERSION`].
     pub fn new(what: &'static str, bytes: Bytes) -> Result<Self, DecodeError> {
         Self::with_version(what, VERSION, bytes)
     }
@@ -113,7 +114,7 @@ impl Reader {
         }
     }
 
-    /// Reads a part of an encoding, which has no version of its own.
+    /// Creates a reader for a part of an encoding, which has no version byte.
     pub fn part(what: &'static str, bytes: Bytes) -> Self {
         Self { bytes, what }
     }
@@ -289,7 +290,7 @@ impl From<Vec<Bytes>> for Encoded {
     }
 }
 
-/// Equal values may have different chunks.
+/// Compares the bytes, regardless of how they are split into chunks.
 impl PartialEq for Encoded {
     fn eq(&self, other: &Self) -> bool {
         self.whole() == other.whole()

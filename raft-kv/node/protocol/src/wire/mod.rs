@@ -26,11 +26,12 @@ pub use requests::{
     raised_toolkit_version, split_command,
 };
 
-/// The first byte of every encoding without a version of its own.
+/// The format version, which is the first byte of every encoding without a version of its own.
 pub const VERSION: u8 = 1;
 
-/// The first byte of a data directory's identity, and of the head of a snapshot or a backup. A node
-/// reads these first, so this version covers the meaning of all commands and states after them.
+/// The version of stored data: the first byte of a data directory's identity, and of the header of
+/// a snapshot or a backup. A node reads these first, so this version covers the meaning of all
+/// commands and states after them.
 pub const DATA_VERSION: u8 = 2;
 
 /// The protocol versions to offer in a handshake.
@@ -45,17 +46,17 @@ pub mod kind {
     pub const ENVELOPE: u8 = 1;
     /// A bootstrap message between the first members of a cluster.
     pub const BOOTSTRAP: u8 = 2;
-    /// A request of a member for data of another one, or the answer.
+    /// A member's request for data from another member, or the response.
     pub const FETCH: u8 = 3;
     /// A message about a snapshot, between a leader and a follower.
     pub const SNAPSHOT: u8 = 4;
     /// A ping between members.
     pub const PING: u8 = 5;
-    /// The hashes that members compare.
+    /// The hashes that members exchange to detect replica divergence.
     pub const HASHES: u8 = 6;
     /// A client's [`Request`](crate::Request).
     pub const REQUEST: u8 = 16;
-    /// The [`Response`](crate::Response) to it.
+    /// A node's [`Response`](crate::Response) to a client's request.
     pub const RESPONSE: u8 = 17;
     /// Confirms that a node [forwards](crate::forwarding) the connection of a client.
     pub const FORWARDED: u8 = 18;
@@ -65,21 +66,21 @@ pub mod kind {
 /// of the members. Clients number their requests from 1.
 pub const NOT_ASKED: u64 = 0;
 
-/// The most elements in the lists of a response, altogether.
+/// The maximum total number of list elements in a response.
 pub const RESPONSE_LIST_MAX: usize = 1 << 18;
 
 /// The largest frame between a client and a node, in bytes. An event with the largest key and
 /// value, and with the previous value, fits.
 pub const CLIENT_FRAME_BYTES_MAX: u32 = 4 << 20;
 
-/// The most elements in the lists of a request, altogether.
+/// The maximum total number of list elements in a request.
 pub const LIST_MAX: usize = 4096;
 
 /// Why bytes cannot be decoded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum DecodeError {
-    /// A newer release, or another program, has encoded the bytes.
+    /// The format version is unknown: a newer release, or other software, has encoded the bytes.
     #[error(
         "{what}: format version {version} is unknown to this release (its newest is {newest}); use the release that wrote it"
     )]
@@ -128,7 +129,7 @@ pub enum DecodeError {
     Malformed {
         /// The kind of message or value.
         what: &'static str,
-        /// What is wrong.
+        /// A description of the invalid field.
         detail: &'static str,
     },
     /// A newer release has written the state.
@@ -154,14 +155,14 @@ pub enum DecodeError {
     /// The request is for another kind of state machine.
     #[error("{why}")]
     OtherProtocol {
-        /// What the node runs instead, for the user.
+        /// A message for the user that says which state machine the node runs.
         why: &'static str,
     },
 }
 
 impl From<DecodeError> for std::io::Error {
     fn from(error: DecodeError) -> Self {
-        // By the kind, callers tell the data of another release from corruption.
+        // The error kind lets callers tell another release's data from corruption.
         let kind = match error {
             DecodeError::UnknownVersion { .. } | DecodeError::NewerToolkit { .. } => {
                 std::io::ErrorKind::Unsupported

@@ -1,6 +1,7 @@
-//! The encoding of replies that can grow: CBOR, in which each field has its name.
+//! The CBOR encoding of replies to which a release may add fields. Each field is encoded with its
+//! name.
 //!
-//! A reader skips the fields that it does not know, and uses the default for those that are missing.
+//! A reader skips unknown fields, and uses the defaults of missing fields.
 
 use bytes::Bytes;
 use cbor4ii::core::dec::Read;
@@ -17,12 +18,13 @@ pub(super) fn encode<T: Serialize>(out: Vec<u8>, value: &T) -> Vec<Bytes> {
     vec![buffer::seal(out)]
 }
 
-/// Decodes a value that ends with `body`.
+/// Decodes a value that must use all of `body`.
 pub(super) fn decode<T: DeserializeOwned>(
     what: &'static str,
     body: &Bytes,
 ) -> Result<T, DecodeError> {
-    // No node sends a struct without fields. It would take one byte here, and a hundred in memory.
+    // Allow one list element for every two bytes. No node sends a struct without fields, which
+    // would take one byte in the message and a hundred in memory.
     let elements_max = RESPONSE_LIST_MAX.min(body.len() / 2);
 
     let mut from = Deserializer::new(SliceReader::new(body));

@@ -17,10 +17,10 @@ use serde::{Serialize, Serializer};
 use super::buffer::{Chunks, SHARE_BYTES_MIN, open, seal};
 use super::{DecodeError, Encoded};
 
-/// The deepest nesting of lists. Transactions have a lower limit.
+/// The maximum nesting depth of lists. Transactions have a lower limit.
 const DEPTH_MAX: usize = 16;
-/// The most list elements for which memory is allocated in advance. The length in a message may be
-/// wrong.
+/// The maximum number of list elements to preallocate, because the length in a message is
+/// untrusted.
 const RESERVED_MAX: usize = 64;
 
 thread_local! {
@@ -28,9 +28,10 @@ thread_local! {
     static BODY: RefCell<Bytes> = const { RefCell::new(Bytes::new()) };
     /// The number of further list elements that the message may have.
     static ELEMENTS_LEFT: Cell<usize> = const { Cell::new(0) };
+    /// The nesting depth of the list that is being decoded.
     static DEPTH: Cell<usize> = const { Cell::new(0) };
-    /// The long byte string that is being encoded.
-    static LONG: Cell<Option<Bytes>> = const { Cell::new(None) };
+    /// The long byte string that is being encoded, which `try_extend` shares instead of copying.
+    static BYTES_TO_SHARE: Cell<Option<Bytes>> = const { Cell::new(None) };
 }
 
 /// Appends an encoded value to `out`, in chunks. Byte strings of 1 KiB and more are shared.
@@ -41,14 +42,14 @@ pub fn pack<T: Serialize>(out: Vec<u8>, value: &T) -> Vec<Bytes> {
     postcard::serialize_with_flavor(value, Chunks::begin(out)).expect("memory takes every message")
 }
 
-/// Appends an encoded value to `out`, without chunks.
+/// Appends an encoded value to `out`, as one contiguous buffer.
 ///
 /// # Panics
 /// Never, as [`pack`].
 pub fn append<T: Serialize>(out: Vec<u8>, value: &T) -> Vec<u8> {
     let packed = postcard::to_extend(value, out).expect("memory takes every message");
-    // A long byte string was copied. Do not keep it in memory.
-    LONG.take();
+    // Any long byte string was copied, so release the reference to it.
+    BYTES_TO_SHARE.take();
     packed
 }
 
@@ -57,7 +58,7 @@ pub fn encode<T: Serialize>(value: &T) -> Encoded {
     pack(open(), value).into()
 }
 
-/// Encodes a value without chunks.
+/// Encodes a value into one contiguous buffer.
 ///
 /// # Panics
 /// Never, as [`pack`].
@@ -65,9 +66,9 @@ pub fn pack_whole<T: Serialize>(value: &T) -> Bytes {
     seal(append(open(), value))
 }
 
-/// For an enum with fields to which a newer release may add variants. It is packed into a byte
-/// string, so that an older release can skip it, and use the default instead. Formats such as JSON
-/// get the plain enum.
+/// A serde adapter for an enum with fields, to which a newer release may add variants. The enum is
+/// packed into a byte string, so that an older release can skip it, and use the default instead.
+/// Formats such as JSON get the plain enum.
 pub(crate) mod extensible {
     use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
@@ -141,9 +142,10 @@ impl Flavor for Chunks {
     }
 
     fn try_extend(&mut self, bytes: &[u8]) -> postcard::Result<()> {
-        // `shared::serialize` has left the byte string here. All others are copied.
+        // Only the byte string that `shared::serialize` has announced is shared. All others are
+        // copied.
         if bytes.len() >= SHARE_BYTES_MIN
-            && let Some(long) = LONG.take()
+            && let Some(long) = BYTES_TO_SHARE.take()
             && std::ptr::eq(&*long, bytes)
         {
             self.add(&long);
@@ -158,15 +160,15 @@ impl Flavor for Chunks {
     }
 }
 
-/// Byte strings that share the memory of the message.
+/// A serde adapter for byte strings that share the memory of their message instead of being copied.
 pub mod shared {
     use super::*;
 
     pub fn serialize<S: Serializer>(bytes: &Bytes, out: S) -> Result<S::Ok, S::Error> {
         if bytes.len() >= SHARE_BYTES_MIN {
-            // serde passes on only a slice. With this value, `try_extend` can share the memory
-            // instead.
-            LONG.set(Some(bytes.clone()));
+            // serde passes only a slice to `try_extend`, which needs the `Bytes` to share its
+            // memory.
+            BYTES_TO_SHARE.set(Some(bytes.clone()));
         }
         out.serialize_bytes(bytes)
     }
@@ -192,7 +194,7 @@ where
     D: Deserializer<'a>,
     T: Deserialize<'a>,
 {
-    // A program may decode our types from JSON. That is no message, and has no such limits.
+    // An application may decode our types from JSON, to which the limits of a message do not apply.
     if from.is_human_readable() {
         return Vec::deserialize(from);
     }

@@ -1,8 +1,9 @@
-//! The status as protocol 2 has it: packed, so that only its position identifies a field.
+//! The encoding of the status in protocol 2 (release 0.1.0): packed, so that only its position
+//! identifies a field.
 //!
-//! These layouts never change. If a status gets a field, the compiler asks for it here. List it with
-//! `#[serde(skip)]`. Then a client of 0.1.0 does not receive it, and in the status of a node of 0.1.0
-//! it has its default.
+//! These layouts never change. If a status gets a field, the compiler asks for it here. List it
+//! with `#[serde(skip)]`. Then a client of 0.1.0 does not receive the field, and in the status of a
+//! node of 0.1.0 it has its default.
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
@@ -91,7 +92,7 @@ struct CountsLayout {
     undo_bytes_max: u64,
 }
 
-/// Applies the layout to the status in a reply.
+/// A serde adapter that encodes the status in a reply with the layout of protocol 2.
 pub(crate) mod status {
     use super::*;
 
@@ -106,7 +107,7 @@ pub(crate) mod status {
     }
 }
 
-/// Applies the layout to each member in a list.
+/// A serde adapter that encodes a list of members with the layout of protocol 2.
 pub(crate) mod members {
     use super::*;
 
@@ -128,7 +129,7 @@ pub(crate) mod members {
     }
 }
 
-/// Applies the layout to the counts of the store, if there are any.
+/// A serde adapter that encodes the store's optional counts with the layout of protocol 2.
 mod counts {
     use super::*;
 

@@ -1,6 +1,6 @@
 //! The encodings of commands, requests and responses.
 //!
-//! The format version of a command, and the cluster version that it needs, are at the same place in
+//! A command's format version, and the cluster version that it needs, are at the same offsets in
 //! every version.
 
 use bytes::{Buf, BufMut, Bytes};
@@ -20,12 +20,12 @@ use crate::{
 /// The size of a command's header: the format version and the cluster version.
 const COMMAND_HEADER_BYTES: usize = 3;
 
-/// The size of what comes before the command in a request: the version, the kind and the protocol.
+/// The size of a request's header: the version, the kind and the protocol id.
 const REQUEST_HEADER_BYTES: usize = 3;
 
 /// The kind of a request with a command, and of a response with the output of one.
 const WRITE: u8 = 0;
-/// The kind of a request that every node knows, and of any other response.
+/// The kind of a request that every node supports, and of a response that has no kind of its own.
 const OTHER: u8 = 1;
 /// The kind of a request that only the nodes of one protocol know.
 const APP: u8 = 2;
@@ -51,7 +51,7 @@ pub struct CommandHeader {
     pub cluster_version: u16,
 }
 
-/// The numbers that make a retry of a command safe: see [`Command`].
+/// The session id and sequence numbers that make a retry of a command safe: see [`Command`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Numbers {
     pub session: SessionId,
@@ -59,15 +59,16 @@ pub struct Numbers {
     pub first_outstanding: u64,
 }
 
-/// A command of a session, and the user who sent it. The user is empty for clients without TLS, and
-/// for what leaders propose by themselves.
+/// The sender of a command: its session numbers and its user. The user is empty for clients without
+/// TLS, and for commands that the leader itself proposes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Sender<'a> {
     pub numbers: Numbers,
     pub user: &'a [u8],
 }
 
-/// The fields of a [`Command`] before the operation, and whether there is one.
+/// The fields of a [`Command`] before its operation: session, sequence, first outstanding,
+/// principal, and whether an operation follows.
 type Front<'a> = (u64, u64, u64, &'a [u8], bool);
 
 fn pack_command<O: LogOperation>(mut out: Vec<u8>, command: &Command<O>) -> Vec<Bytes> {
@@ -106,7 +107,7 @@ pub fn hash_command() -> Bytes {
     encode_command(&Command::<crate::Custom>::hash_state())
 }
 
-/// Whether this is a [`hash_command`], of any user.
+/// Whether an encoded command is a [`hash_state_command`], from any user.
 #[inline]
 #[must_use]
 pub fn asks_for_hash(command: &[u8]) -> bool {
@@ -114,14 +115,14 @@ pub fn asks_for_hash(command: &[u8]) -> bool {
     matches!(command, [VERSION, _, _, 0, 1, .., 0])
 }
 
-/// Encodes the command with which a leader raises the toolkit version. It is only a header in the
-/// new format, so every release that lacks this version stops before it.
+/// Encodes the command with which a leader upgrades the toolkit version. The command is only a
+/// header in the new format, so every release that lacks this version stops before applying it.
 #[must_use]
 pub fn raise_toolkit_command(version: u8) -> Bytes {
     Bytes::copy_from_slice(&[version, 1, 0])
 }
 
-/// The new toolkit version, if this is a [`raise_toolkit_command`].
+/// Returns the new toolkit version, if `command` is a [`toolkit_upgrade_command`].
 #[inline]
 #[must_use]
 pub fn raised_toolkit_version(command: &[u8]) -> Option<u8> {
@@ -145,10 +146,10 @@ pub fn command_header(bytes: &[u8]) -> Result<CommandHeader, DecodeError> {
     }
 }
 
-/// Decodes a command that an entry of the log holds. Its byte strings are slices of it.
+/// Decodes the command in a log entry. Its byte strings are slices of `bytes`.
 ///
 /// # Errors
-/// What is wrong with the bytes. It does not check the limits of the operation's fields.
+/// Fails if the command is malformed. The limits of the operation's fields are not checked.
 pub fn decode_command<O: LogOperation>(bytes: Bytes) -> Result<Command<O>, DecodeError> {
     let version = Reader::new("command", bytes.clone())?.u16()?;
     let (Sender { numbers, user }, operation) = split_command(&bytes)?;
@@ -163,15 +164,16 @@ pub fn decode_command<O: LogOperation>(bytes: Bytes) -> Result<Command<O>, Decod
     })
 }
 
-/// Splits a command into its sender and the operation, which is for the state machine. Without an
-/// operation, it is about the session.
+/// Splits a command into its sender and the still encoded operation for the state machine. A
+/// command without an operation is for the session layer.
 ///
 /// # Errors
-/// What is wrong with the bytes.
+/// Fails if the bytes are not a valid encoding.
 pub fn split_command(command: &Bytes) -> Result<(Sender<'_>, Option<Bytes>), DecodeError> {
     let what = "command";
-    let packed = command.get(COMMAND_HEADER_BYTES..);
-    let packed = packed.ok_or(DecodeError::Truncated { what })?;
+    let packed = command
+        .get(COMMAND_HEADER_BYTES..)
+        .ok_or(DecodeError::Truncated { what })?;
 
     // The operation stays encoded, because only the state machine knows its format.
     let (front, rest) =
@@ -198,13 +200,13 @@ pub fn split_command(command: &Bytes) -> Result<(Sender<'_>, Option<Bytes>), Dec
 
 /// Finds the operation in a command without checking anything, for prefetching.
 pub fn operation_in(command: &[u8]) -> Option<&[u8]> {
-    let (front, rest) =
+    let ((.., has_operation), rest) =
         postcard::take_from_bytes::<Front<'_>>(command.get(COMMAND_HEADER_BYTES..)?).ok()?;
-    front.4.then_some(rest)
+    has_operation.then_some(rest)
 }
 
-/// Encodes a command for an operation that the leader itself proposes, for the cluster version in
-/// force.
+/// Encodes a command without a session, for an operation that the leader itself proposes under the
+/// current cluster version.
 pub fn own_command(cluster_version: u16, operation: &Bytes) -> Bytes {
     let front: Front<'_> = (0, 0, 0, &[], true);
     let mut out = buffer::open();
@@ -219,7 +221,7 @@ pub fn own_command(cluster_version: u16, operation: &Bytes) -> Bytes {
 /// copied.
 #[must_use]
 pub fn encode_request<P: Protocol>(request: &Request<P>, protocol: ProtocolVersion) -> Vec<Bytes> {
-    // Requests are the same in these versions.
+    // Requests have the same encoding in all protocol versions so far.
     let (ProtocolVersion::V2 | ProtocolVersion::V3) = protocol;
 
     let begin = |kind| {
@@ -248,12 +250,13 @@ pub fn command_in(body: &Bytes) -> Bytes {
     body.slice(REQUEST_HEADER_BYTES.min(body.len())..)
 }
 
-/// Decodes the request in a frame's body. Its byte strings are slices of it.
+/// Decodes the request in a frame's body. Its byte strings are slices of the body.
 ///
-/// A client of another protocol may send what every node knows, and commands about sessions.
+/// A client of another protocol may send only session commands, and the requests that every node
+/// supports.
 ///
 /// # Errors
-/// What is wrong with the bytes, or [`DecodeError::OtherProtocol`].
+/// Fails if the request is malformed, or with [`DecodeError::OtherProtocol`].
 pub fn decode_request<P: Protocol>(body: Bytes) -> Result<Request<P>, DecodeError> {
     let what = "request";
     let mut reader = Reader::new(what, body)?;
@@ -312,10 +315,10 @@ fn begin_response(kind: u8, header: &Header) -> Vec<u8> {
     append(out, header)
 }
 
-/// Decodes the response in a frame's body. Its byte strings are slices of it.
+/// Decodes the response in a frame's body. Its byte strings are slices of the body.
 ///
 /// # Errors
-/// What is wrong with the bytes.
+/// Fails if the bytes are not a valid encoding.
 pub fn decode_response<P: Protocol>(body: Bytes) -> Result<Response<P>, DecodeError> {
     let what = "response";
     let mut reader = Reader::new(what, body)?;
@@ -355,7 +358,7 @@ mod tests {
         assert!(!asks_for_hash(&own_command(1, &hash_command())));
     }
 
-    /// No node could read a snapshot with the session of such a user.
+    /// No node could read a snapshot that contains the session of a user with an overlong name.
     #[test]
     fn a_name_that_is_too_long_is_malformed() {
         for (bytes, is_valid) in [(63, true), (64, false)] {

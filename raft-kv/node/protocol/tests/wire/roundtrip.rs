@@ -9,7 +9,7 @@ proptest! {
     #![proptest_config(ProptestConfig { failure_persistence: None, ..Default::default() })]
 
     #[test]
-    fn errors(text in ".{0,60}", node in any::<u64>(), kind in 0..6) {
+    fn request_errors_round_trip(text in ".{0,60}", node in any::<u64>(), kind in 0..6) {
         let error = match kind {
             0 => RequestError::Invalid(text),
             1 => RequestError::NotFormed(text.into()),

@@ -1,4 +1,4 @@
-//! What a backend may know about its replica, and ask of it.
+//! The context through which a backend reads its replica's state and starts jobs.
 
 use std::collections::VecDeque;
 
@@ -10,10 +10,11 @@ use crate::parts::local_node::{LocalNode, Phase, sources};
 use crate::parts::unapplied::Unapplied;
 use crate::{Action, Lane, Notice, WorkerJob};
 
-/// Each scan holds a copy of the state. Further requests are ignored, and their senders ask again.
+/// Limit on concurrent scans that hash the state, because each holds a copy of it. Further hash
+/// requests are ignored, and their senders ask again.
 const SCANS_MAX: usize = 2;
 
-/// The replica, as its [`Backend`] sees it.
+/// The access that a [`Backend`] has to its replica: the Raft state, worker jobs and notices.
 pub struct Context<'a, B: Backend> {
     pub(crate) local: &'a mut LocalNode,
     pub(crate) outputs: &'a mut dyn Outputs<B>,
@@ -24,13 +25,13 @@ pub struct Context<'a, B: Backend> {
 /// Signs of a full disk, for a backend that can free space.
 #[derive(Clone, Copy, Debug)]
 pub struct DiskSpace {
-    /// Whether the log has no space now.
+    /// Whether the disk currently has no space for the log.
     pub is_log_full: bool,
-    /// How often the file of a received snapshot has found no space since the start.
+    /// How often writing a received snapshot has failed for lack of space since the node started.
     pub failed_receives: u64,
 }
 
-/// The queue of actions, without the types of the waiters.
+/// The replica's action queue, as a trait that hides the types of the waiters.
 pub(crate) trait Outputs<B: Backend> {
     fn start_job(&mut self, job: WorkerJob<B>);
     fn notify(&mut self, notice: Notice);
@@ -47,22 +48,22 @@ impl<B: Backend, W, R> Outputs<B> for VecDeque<Action<B, W, R>> {
 }
 
 impl<B: Backend> Context<'_, B> {
-    /// The cluster; unknown until it is formed.
+    /// The cluster id, which is unknown until the cluster is formed.
     pub fn cluster(&self) -> ClusterId {
         self.local.identity.cluster
     }
 
-    /// The last entry whose output the replica has got.
+    /// The last applied entry whose result the backend has returned to the replica.
     pub fn applied(&self) -> Index {
         self.local.applied
     }
 
-    /// The time since the start, in ticks.
+    /// The time since the node started, in ticks.
     pub fn ticks(&self) -> u64 {
         self.local.ticks
     }
 
-    /// The ticks in this number of election timeouts.
+    /// Converts a number of election timeouts to ticks.
     pub fn timeouts(&self, count: u64) -> u64 {
         self.local.timeouts(count)
     }
@@ -78,23 +79,23 @@ impl<B: Backend> Context<'_, B> {
         self.local.raft().map(|raft| raft.status().snapshot)
     }
 
-    /// Whether the log has lost entries to damage, and has not got them back yet.
+    /// Whether the log has lost entries to corruption, and has not recovered them yet.
     pub fn has_claim(&self) -> bool {
         self.local.raft().and_then(Raft::claim).is_some()
     }
 
-    /// Whether the disk has recorded the cluster.
+    /// Whether the data directory durably records that this node belongs to the cluster.
     pub fn is_cluster_durable(&self) -> bool {
         matches!(&self.local.phase, Phase::Formed(member) if member.durable)
     }
 
-    /// The committed entries after [`applied`](Self::applied), in order. During
-    /// [`Backend::apply`], its arguments are not among them.
+    /// The committed entries after [`applied`](Self::applied), in order. The entries that a running
+    /// [`Backend::apply`] has as arguments are excluded.
     pub fn committed(&self) -> impl Iterator<Item = &Entries> {
         self.unapplied.entries()
     }
 
-    /// Whether this node has proposed an entry, and so answers its client.
+    /// Whether this node has proposed `entry` as the current leader, and so replies to its client.
     pub fn has_proposed(&self, entry: LogId) -> bool {
         entry.term == self.local.term() && self.local.role() == RoleName::Leader
     }
@@ -104,12 +105,12 @@ impl<B: Backend> Context<'_, B> {
         self.receiving
     }
 
-    /// Whether a snapshot has begun, and is neither durable nor has failed.
+    /// Whether a snapshot is in progress: it has begun, and is neither durable nor failed.
     pub fn is_taking_snapshot(&self) -> bool {
         self.local.is_taking_snapshot
     }
 
-    /// Which of the replica's own files have found no space.
+    /// Reports whether the log or received snapshots have run out of disk space.
     pub fn disk_space(&self) -> DiskSpace {
         DiskSpace {
             is_log_full: self.local.is_log_full,
@@ -117,35 +118,36 @@ impl<B: Backend> Context<'_, B> {
         }
     }
 
-    /// This node.
+    /// The id and incarnation of this node.
     pub fn me(&self) -> MemberId {
         self.local.me()
     }
 
-    /// The members to ask for something that this node lacks, the preferred one first.
+    /// The members to fetch missing data from, in order of preference.
     pub fn sources(&self) -> Vec<MemberId> {
         self.local.sources()
     }
 
-    /// Like [`sources`](Self::sources), but uses the membership in the log. Returns `None` if no
-    /// leader is known.
+    /// Like [`fetch_sources`](Self::fetch_sources), but uses the membership in the log. Returns
+    /// `None` if no leader is known.
     pub fn sources_with_leader(&self) -> Option<Vec<MemberId>> {
         let raft = self.local.raft()?;
         let leader = raft.leader()?;
         Some(sources(self.local.me(), raft.membership(), Some(leader)))
     }
 
-    /// Lets a thread do a job, after the earlier ones of this lane.
+    /// Queues a job on a worker thread, after the earlier jobs of its lane.
     pub fn start_job(&mut self, lane: Lane, job: B::Job) {
         self.outputs.start_job(WorkerJob::Backend { lane, job });
     }
 
-    /// Lets a thread write the snapshot that the replica has asked for.
+    /// Queues the job that writes the requested snapshot.
     pub fn write_snapshot(&mut self, request: SnapshotRequest, image: B::Image) {
         self.outputs.start_job(WorkerJob::Take { request, image });
     }
 
-    /// Refuses a snapshot that lists parts, for a backend that has none.
+    /// Rejects a snapshot that refers to parts outside its file. For backends that have no such
+    /// parts.
     pub fn refuse_parts(&mut self, snapshot: &IncomingSnapshot) -> StateOfSnapshot {
         let why = "it holds the state of another program";
         self.notify(Notice::SnapshotNotStored {
@@ -155,26 +157,26 @@ impl<B: Backend> Context<'_, B> {
         StateOfSnapshot::Unavailable(NotReceived::not_stored(why.to_owned(), false))
     }
 
-    /// Reports something to log.
+    /// Passes an event to the node loop for logging.
     pub fn notify(&mut self, notice: Notice) {
         self.outputs.notify(notice);
     }
 
-    /// Asks for a snapshot before it is due. Call it if one would free space in the files.
+    /// Requests a snapshot before it is due. Call this if a snapshot would free disk space.
     pub fn request_snapshot(&mut self) {
         if let Some(core) = self.local.raft_mut() {
             core.request_snapshot();
         }
     }
 
-    /// Asks for a snapshot that replaces the one at `last`. Call it if that needs a damaged file.
+    /// Requests a new snapshot to replace the snapshot at `last`, which depends on a corrupt file.
     pub fn snapshot_damaged(&mut self, last: LogId) {
         if let Some(core) = self.local.raft_mut() {
             core.snapshot_damaged(last);
         }
     }
 
-    /// Ends the pause after a failed snapshot. Call it if the cause of the failure is gone.
+    /// Ends the backoff after a failed snapshot. Call this if the cause of the failure is gone.
     pub fn retry_snapshot(&mut self) {
         if let Some(core) = self.local.raft_mut() {
             core.retry_snapshot();
@@ -189,7 +191,8 @@ impl<B: Backend> Context<'_, B> {
     /// Offers a job that hashes the whole state, after an entry that requests it. The replica
     /// decides whether the job is created. `following` are some of the entries after the request.
     pub fn offer_scan(&mut self, following: &[Entry], job: impl FnOnce() -> B::Job) {
-        // A node that catches up passes many old requests.
+        // Skip the scan if a newer hash request follows: a node that catches up applies many old
+        // ones.
         let is_outdated = following.iter().any(is_hash_request);
         let hashes = &self.local.hashes;
         if !is_outdated && !hashes.is_unstable && hashes.scans_running < SCANS_MAX {

@@ -1,4 +1,4 @@
-//! A snapshot of another member, while this node fetches it.
+//! The state of a snapshot that this node is fetching from other members.
 
 use bytes::Bytes;
 use raft_core::{MemberId, NodeId};
@@ -11,20 +11,22 @@ use crate::wire::SnapshotProgress;
 #[derive(Debug)]
 pub struct IncomingSnapshot {
     pub file: SnapshotFile,
-    /// The number of this transfer. It tells the results of its jobs from those of earlier ones.
+    /// The id of this transfer. It distinguishes its job results from those of earlier transfers.
     pub transfer: u64,
-    /// The members that have it, the preferred one first.
+    /// The members that have the snapshot, in order of preference.
     pub sources: Vec<MemberId>,
-    /// The leader that has announced it last. None if only a repair needs it.
+    /// The last leader that announced the snapshot. None if only a log repair needs the snapshot.
     pub leader: Option<NodeId>,
-    /// The list of parts in its head, if it has one and the whole file has arrived.
+    /// The encoded list of the parts that the snapshot keeps outside its file. None if the
+    /// snapshot's head has no such list, or the file is incomplete.
     pub parts: Option<Bytes>,
     /// After this time without a response, a source counts as silent.
     pub(crate) timeout_ticks: u64,
 }
 
 impl IncomingSnapshot {
-    /// The block at which a download for this snapshot has to be given up, if there is one.
+    /// Returns the block that no source can supply, if a download for this snapshot must be
+    /// aborted.
     #[must_use]
     pub fn not_found(&self, download: &Download) -> Option<NotFound> {
         let not_found = download.not_found(self.timeout_ticks)?;
@@ -36,29 +38,30 @@ impl IncomingSnapshot {
     }
 }
 
-/// Whether a backend can continue after a snapshot whose file has arrived.
+/// Whether the backend has all the state that a fetched snapshot file refers to.
 #[derive(Debug)]
 pub enum StateOfSnapshot {
-    /// Yes, also after a crash.
+    /// The state is complete and durable.
     Present,
-    /// The backend is fetching what it lacks. The number rises with its progress.
+    /// The backend is fetching the missing state. The number rises with its progress.
     Coming(u64),
-    /// It has tried that in vain.
+    /// The backend has failed to fetch or store the state.
     Unavailable(NotReceived),
 }
 
-/// Why a snapshot was given up.
+/// Why a snapshot transfer to this node was aborted.
 #[derive(Clone, Debug)]
 pub struct NotReceived {
     pub(crate) why: String,
     /// The members that do not respond.
     pub(crate) silent: Vec<NodeId>,
-    /// What the leader is told.
+    /// The failure to report to the leader.
     pub(crate) progress: SnapshotProgress,
 }
 
 impl NotReceived {
-    /// This node could not write it. `is_full` says that its disk has no space.
+    /// The error for a snapshot that this node could not write. `is_full` means that the disk is
+    /// full.
     #[must_use]
     pub fn not_stored(why: String, is_full: bool) -> Self {
         let progress = if is_full {
@@ -73,7 +76,7 @@ impl NotReceived {
         }
     }
 
-    /// No source has sent the block that `what` describes.
+    /// The error for a block that no source has sent. `what` describes the block.
     #[must_use]
     pub fn not_found(what: &str, not_found: NotFound) -> Self {
         Self {

@@ -1,4 +1,4 @@
-//! The backend of a state that has nothing but its snapshot.
+//! The backend for an in-memory state machine, whose only file is its snapshot.
 
 use std::any::Any;
 use std::convert::Infallible;
@@ -158,7 +158,7 @@ impl WithSessions for MemoryBackend<Sessions<AnyMachine>> {
 ///
 /// # Errors
 /// The state machine has failed or panicked. It may be half changed, and must not be used any more.
-/// Skipping the entry would make this replica differ from the others.
+/// Skipping the entry would make this replica diverge from the others.
 pub fn apply_entry<M: StateMachine>(
     machine: &mut M,
     entry: &Entry,
@@ -179,9 +179,12 @@ pub fn apply_entry<M: StateMachine>(
     }
 }
 
-/// The message of a panic, if it has one.
+/// Extracts the message from a panic's payload, or returns "no message".
 pub fn panic_message(panic: &(dyn Any + Send)) -> String {
-    let text = panic.downcast_ref::<&str>().copied();
-    let text = text.or_else(|| panic.downcast_ref::<String>().map(String::as_str));
-    text.unwrap_or("no message").to_owned()
+    panic
+        .downcast_ref::<&str>()
+        .copied()
+        .or_else(|| panic.downcast_ref::<String>().map(String::as_str))
+        .unwrap_or("no message")
+        .to_owned()
 }

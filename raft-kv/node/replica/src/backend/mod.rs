@@ -1,16 +1,16 @@
-//! The interface between a replica and its state, as far as that needs no I/O.
+//! The [`Backend`] trait: the I/O-free interface between a replica and its replicated state.
 //!
 //! A [`Backend`] owns the state, wherever that is: in memory, in the files of the store, or in a
 //! database. The replica asks it for results: the output of an entry, a snapshot, or the state of a
-//! snapshot that has arrived. The backend decides on the steps. It lets threads do those that need
-//! the disk, through its [`Context`].
+//! snapshot that has arrived. The backend decides on the steps. It passes the steps that need the
+//! disk to worker threads, through its [`Context`].
 //!
 //! # Looking ahead
 //!
 //! A backend may begin work before the replica asks for its result. In [`Backend::poll`], it sees
-//! the entries to come in [`Context::committed`], and the snapshot in [`Context::receiving`]. The
-//! database does so for both. The replica still asks for each entry in order, unless it installs a
-//! snapshot that covers the entry.
+//! the entries to come in [`Context::committed_entries`], and the snapshot in
+//! [`Context::incoming_snapshot`]. The database does so for both. The replica still asks for each
+//! entry in order, unless it installs a snapshot that covers the entry.
 //!
 //! # Receiving a snapshot
 //!
@@ -20,11 +20,11 @@
 //! 4. It makes the file durable. If the core accepts it, [`Backend::install`] follows.
 //!
 //! A backend that begins before step 3 must itself notice if the log brings the state first. Its
-//! work must also be harmless if it refuses the snapshot later.
+//! work must also be harmless if it rejects the snapshot later.
 //!
-//! The replica may give a transfer up at any step, and makes no call for that. A transfer has ended
-//! when [`Context::receiving`] no longer has its [number](IncomingSnapshot::transfer). Results of
-//! its jobs may still arrive.
+//! The replica may abort a transfer at any step, without calling the backend. A transfer has ended
+//! when [`Context::incoming_snapshot`] no longer has its [id](IncomingSnapshot::transfer_id).
+//! Results of its jobs may still arrive.
 
 mod context;
 mod incoming;
@@ -47,35 +47,36 @@ pub use context::{Context, DiskSpace};
 pub use incoming::{IncomingSnapshot, NotReceived, StateOfSnapshot};
 pub use memory::{MemoryBackend, apply_entry, panic_message};
 
-/// A replicated state, with all decisions about its files. No method may wait.
+/// Owns the replicated state, applies entries to it, and manages its files. No method may block.
 pub trait Backend: Send + Sized + 'static {
     /// The result of a command.
     type Output: Send + 'static;
     /// The state at one moment, which a thread writes to a snapshot.
     type Image: Send;
-    /// What a thread reads from a snapshot, for [`install`](Self::install).
+    /// The state that a worker thread restores from a snapshot, for [`install`](Self::install).
     type State: Send;
-    /// Work on the files, for a thread.
+    /// A job on the backend's files, which a worker thread runs.
     type Job: Debug + Send;
     /// The result of a job.
     type JobResult: Send;
-    /// An object that a member asks for, with what a thread needs to read it.
+    /// An object that a member fetches, with the data that a worker thread needs to read it.
     type Object: Send;
-    /// The files that a check should find, as far as only the backend knows them.
+    /// The list of the backend's own files that a scrub expects to find.
     type FileList: Send + 'static;
 
-    // Condition.
+    // Status.
 
-    /// The versions that this program supports. They never change.
+    /// The release of this binary, with the versions that it supports. The result never changes.
     fn release(&self) -> Release;
 
-    /// What the replica decides by. It asks several times in each round, so this must be cheap.
+    /// The flags and versions that control the replica. It calls this several times in each round,
+    /// so this must be cheap.
     fn status(&self) -> BackendStatus;
 
-    /// What the node needs to know about the files, a few times for each tick.
+    /// Reports the health of the backend's state and files. Called a few times for each tick.
     fn report(&self) -> BackendReport;
 
-    /// A hash of the present state, if that is cheap. Otherwise, members compare it by scans.
+    /// A hash of the current state, if that is cheap. Otherwise, divergence checks scan the state.
     fn state_hash(&self) -> Option<u64>;
 
     // Commands.
@@ -84,11 +85,11 @@ pub trait Backend: Send + Sized + 'static {
     /// it, which would stop the cluster.
     fn check_command(&self, command: &Bytes) -> Result<(), String>;
 
-    /// Returns the result of the next committed entry, once the state has its effect. `following`
-    /// are some of the entries after it.
+    /// Applies the next committed entry, and returns its result once it has taken effect.
+    /// `following` are some of the entries after it.
     ///
-    /// After [`Poll::Pending`], [`BackendStatus::is_waiting`] must be set. When it is no longer,
-    /// the replica asks for the same entry again.
+    /// After [`Poll::Pending`], [`BackendStatus::is_waiting_for_job`] must be set. When that flag
+    /// is cleared, the replica passes the same entry again.
     fn apply(
         &mut self,
         entry: &Entry,
@@ -96,11 +97,11 @@ pub trait Backend: Send + Sized + 'static {
         context: &mut Context<'_, Self>,
     ) -> Poll<Result<Applied<Self::Output>, Fatal>>;
 
-    /// Passes the time, and returns the commands that a leader proposes because of it. See
-    /// [`StateMachine::tick`](raft_node_machine::StateMachine::tick).
+    /// Advances the state machine's clock, and returns the commands that a leader should now
+    /// propose. See [`StateMachine::tick`](raft_node_machine::StateMachine::tick).
     fn tick(&mut self, leading: Option<Term>, elapsed_ms: u32) -> Vec<Bytes>;
 
-    /// The command that raises the version in force to this one.
+    /// The command that upgrades the cluster version to `version`.
     fn upgrade_command(&self, version: u16) -> Option<Bytes>;
 
     // Snapshots.
@@ -109,15 +110,15 @@ pub trait Backend: Send + Sized + 'static {
     /// later.
     fn take_snapshot(&mut self, request: SnapshotRequest, context: &mut Context<'_, Self>);
 
-    /// Gets what a snapshot of another member needs besides its file. The replica asks in each
-    /// round while the state is coming, unless it gives the snapshot up.
+    /// Fetches the state that a received snapshot keeps outside its file. The replica calls this in
+    /// each round while the fetch is in progress, unless it aborts the transfer.
     fn fetch_state(
         &mut self,
         snapshot: &IncomingSnapshot,
         context: &mut Context<'_, Self>,
     ) -> StateOfSnapshot;
 
-    /// The state before the first entry. A thread reads a snapshot into it.
+    /// Creates an empty state, into which a worker thread restores a snapshot.
     fn empty_state(&self) -> Self::State;
 
     /// Replaces the state. Returns the old one, because dropping it may take long.
@@ -125,18 +126,18 @@ pub trait Backend: Send + Sized + 'static {
 
     // Files.
 
-    /// The object of the backend that has this name. None if the backend cannot tell now whether it
-    /// has blocks of it.
+    /// Looks up the object that a fetch request names. Returns `None` if the backend cannot tell
+    /// now whether it has blocks of the object.
     fn object(&mut self, name: &[u8]) -> Option<ObjectToRead<Self::Object>>;
 
-    /// What the backend fetches from other members, the most urgent first. The replica sends the
+    /// The backend's downloads from other members, the most urgent first. The replica sends the
     /// requests, and adds the blocks that arrive.
     fn downloads(&mut self, priority: Priority) -> impl Iterator<Item = &mut Download>;
 
-    /// The files that a check should find now.
+    /// The files that a scrub should find now.
     fn file_list(&self) -> Self::FileList;
 
-    /// Passes the result of a job. Returns what it means for comparing members, if anything.
+    /// Handles the result of a worker job. Returns an event if it affects the divergence check.
     fn on_result(
         &mut self,
         result: Self::JobResult,
@@ -150,7 +151,7 @@ pub trait Backend: Send + Sized + 'static {
 
 /// A backend whose commands have sessions. A replica runs any backend, but clients need this.
 pub trait WithSessions: Backend<Output = EntryReply> {
-    /// How many sessions are open.
+    /// The number of open client sessions.
     fn session_count(&self) -> usize;
 
     /// The state for a backup. It begins with an empty table of sessions, see
@@ -159,10 +160,10 @@ pub trait WithSessions: Backend<Output = EntryReply> {
     fn backup(&self, last: LogId) -> StateSnapshot;
 }
 
-/// The result of an entry whose effect the state has.
+/// The result of applying a log entry.
 #[derive(Debug)]
 pub enum Applied<O> {
-    /// The command has this output. Members compare its hash.
+    /// The output of a command, with its hash for the divergence check.
     Output { output: O, hash: u64 },
     /// The entry has no command, or the state already had its effect, so the output is not known.
     NoOutput,
@@ -181,74 +182,78 @@ impl<O> Applied<O> {
     }
 }
 
-/// What the result of a job means for the hashes that members compare.
+/// The effect of a job's result on the hashes for the divergence check.
 #[derive(Debug)]
 pub enum HashEvent<J> {
-    /// A thread has prepared this job, which hashes the whole state. The replica starts it.
+    /// A worker thread has prepared a job that hashes the whole state. The replica starts the job.
     ScanPrepared(J),
-    /// The scan of the state after this entry has ended. An error says why it has no result.
+    /// The scan that hashes the state at the given index has ended, with a hash or an error.
     ScanEnded(Index, Result<Scanned, String>),
     /// The state was replaced, so it no longer comes from the outputs that the replica has seen.
     StateReplaced,
 }
 
-/// What the replica needs to know about a backend in each round.
+/// The flags and versions of a backend that the replica checks in each round.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct BackendStatus {
-    /// The versions in force.
+    /// The cluster version and the toolkit version in force.
     pub versions: FormatVersions,
-    /// The next entry waits for a job.
+    /// Whether the next entry cannot be applied until a worker job ends.
     pub is_waiting: bool,
-    /// A thread applies entries. A leader takes requests meanwhile, for the next batch.
+    /// Whether a worker thread is applying entries. A leader accepts requests meanwhile, for the
+    /// next batch.
     pub is_applying: bool,
-    /// Applying does not hold up the node loop, so the log of a follower needs a limit.
+    /// Whether entries are applied on a worker thread. Then a follower must limit its unapplied
+    /// entries, because slow applying does not block the node loop.
     pub applies_on_thread: bool,
-    /// So much waits to be written that a leader should take no requests.
+    /// Whether so much data waits to be written that a leader should accept no requests.
     pub is_behind: bool,
-    /// No entry can be applied until a fault is gone. Writes are refused.
+    /// Whether a fault prevents applying entries. Writes are rejected meanwhile.
     pub is_blocked: bool,
-    /// Another member would serve clients better. A leader transfers leadership.
+    /// Whether another member would serve clients better. A leader then transfers leadership.
     pub is_unusable: bool,
-    /// The more entries the state has, the less of a snapshot's state has to be fetched.
+    /// Whether a snapshot transfer reuses the local state, so that applying more entries first
+    /// leaves less to fetch.
     pub reuses_state: bool,
     /// The entry up to which the state is a copy of another member's; zero if it is no copy.
     pub copied_at: Index,
 }
 
-/// The condition of a backend's state and files.
+/// The health of a backend's state and files.
 #[derive(Debug)]
 pub struct BackendReport {
-    /// What an operator has to solve. If the backend is blocked, the first one says why.
+    /// The problems that need an operator. If the backend is blocked, the first problem says why.
     pub problems: Vec<Problem>,
-    /// The damaged files that the next start would still need.
+    /// The corrupt files that the next start would still need.
     pub damaged_files: Vec<FoundDamage>,
     /// Whether [`Backend::file_list`] is complete.
     pub knows_its_files: bool,
-    /// The lanes that write, and that requests wait for at present.
+    /// The worker lanes whose disk writes currently delay requests.
     pub awaited_lanes: Vec<Lane>,
-    /// The oldest snapshot that has made files obsolete which still take space.
+    /// The index of the oldest snapshot whose obsolete files still take disk space.
     pub garbage_since: Option<Index>,
-    /// At least how many times less often than configured snapshots should be taken.
+    /// The minimum factor by which to lengthen the configured interval between snapshots.
     pub snapshot_interval_factor: u64,
     /// See [`StateMachine::hash_format`](raft_node_machine::StateMachine::hash_format).
     pub hash_format: u64,
-    /// No snapshot should be taken before the next version is in force.
+    /// Whether snapshots must wait until the next cluster version is in force.
     pub defers_snapshots: bool,
 }
 
-/// A snapshot that the replica wants.
+/// The replica's request that the backend take a snapshot.
 #[derive(Debug)]
 pub struct SnapshotRequest {
-    /// The start of the file.
+    /// The metadata at the start of the snapshot file.
     pub head: Box<SnapshotHead>,
     /// What to do with garbage in the files of the backend.
     pub garbage: Garbage,
 }
 
-/// Which downloads get the node's bandwidth first. Those of the replica are between the two.
+/// The priority of a backend's downloads for the node's bandwidth. The replica's own downloads rank
+/// between the two levels.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Priority {
-    /// A command may wait for it.
+    /// For downloads that a command may be waiting for.
     High,
     Low,
 }

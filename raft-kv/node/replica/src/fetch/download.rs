@@ -1,12 +1,12 @@
-//! Fetches some blocks of one object, and passes them on in order.
+//! A download: fetches blocks of one object from several members, and delivers them in order.
 //!
 //! ```text
-//!  accepted │ arrived, arrived, asked, wanted, arrived, asked │ not requested yet
+//!  accepted │ arrived, requested, wanted, arrived, requested  │ not requested yet
 //!           └─────────────────── the slots ───────────────────┘
 //! ```
 //!
-//! Each block is requested from the first source that is not known to lack it. A source becomes the
-//! last one if it is overdue, is slow, or has none of the blocks of a request.
+//! Each block is requested from the first source that is not known to lack it. A source moves to
+//! the end of the list if it is overdue, is slow, or has none of the blocks of a request.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -23,26 +23,27 @@ use crate::wire::{BlockId, FetchRequest, FetchRequestId, FetchResponse};
 /// The number of blocks in a request while their size is unknown.
 const FIRST_BATCH: usize = 64;
 
-/// A block that has arrived.
+/// A fetched block of an object, with its content.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Block {
     pub id: BlockId,
     pub content: Bytes,
 }
 
-/// No source that responds has an intact copy of the next block.
+/// A download is stuck, because no responding source has an intact copy of the next block.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NotFound {
     pub block: BlockId,
-    /// The sources that do not respond, and may have one.
+    /// The sources that do not respond, and so may still have a copy of the block.
     pub silent: Vec<NodeId>,
 }
 
+/// A block that the download is fetching, or that the caller has not accepted yet.
 #[derive(Debug)]
 struct Slot {
     id: BlockId,
     state: State,
-    /// The set of sources that have no intact copy.
+    /// The bit set of the sources that have no intact copy of the block.
     lacking: u64,
 }
 
@@ -53,24 +54,24 @@ enum State {
     Arrived { content: Bytes, source: u64 },
 }
 
-/// The blocks of an object that a node still needs. Its user takes the [arrived](Self::arrived)
-/// blocks and [accepts](Self::accept) them. Dropping it ends the download.
+/// Tracks the blocks of an object that a node still needs. The caller takes the
+/// [arrived](Self::arrived) blocks and [accepts](Self::accept) them. Dropping it ends the download.
 pub struct Download {
     object: Bytes,
-    /// The preferred one first.
+    /// The members to fetch from, in order of preference.
     sources: Vec<Source>,
-    /// The next blocks. There is at least one until the download is complete.
+    /// The state of the next blocks. There is at least one slot until the download is complete.
     slots: VecDeque<Slot>,
-    /// The blocks after these.
+    /// The ids of the blocks that have no slot yet.
     rest: Box<dyn Iterator<Item = BlockId> + Send + Sync>,
-    /// The number of blocks before the slots.
+    /// The number of blocks that the caller has accepted.
     accepted: u64,
-    /// The cost of the arrived blocks in the slots.
+    /// The size of the arrived blocks in the slots, including the overhead for each block.
     arrived_bytes: u64,
     /// The number of blocks that probably fill a response.
     batch: usize,
     applied_max: Index,
-    /// The time of the last look at the requests, in ticks.
+    /// When the requests were last checked for timeouts, in ticks.
     now: u64,
 }
 
@@ -84,7 +85,7 @@ impl fmt::Debug for Download {
 }
 
 impl Download {
-    /// Begins to fetch these blocks, in this order. The preferred source comes first.
+    /// Begins to fetch `blocks` in the given order. `sources` are in order of preference.
     pub fn new(
         object: Bytes,
         blocks: impl Iterator<Item = BlockId> + Send + Sync + 'static,
@@ -109,7 +110,8 @@ impl Download {
         download
     }
 
-    /// Adds a source, unless it is one already. Sources after the first 64 are ignored.
+    /// Adds a member to fetch from, unless it is a source already. Sources after the first 64 are
+    /// ignored.
     pub fn add_source(&mut self, member: MemberId) {
         let is_new = self.sources.iter().all(|source| source.member != member);
         if is_new && let Some(bit) = 1_u64.checked_shl(self.sources.len() as u32) {
@@ -129,7 +131,8 @@ impl Download {
         })
     }
 
-    /// Goes on after this number of blocks. They have arrived, or are [not found](Self::not_found).
+    /// Consumes the next `count` blocks. Each must have arrived, or be
+    /// [missing](Self::missing_block).
     pub fn accept(&mut self, count: usize) {
         for slot in self.slots.drain(..count) {
             if let State::Arrived { content, .. } = &slot.state {
@@ -140,7 +143,7 @@ impl Download {
         self.fill_slots(1);
     }
 
-    /// The next block has arrived, but its content is wrong. Another source is asked for it.
+    /// Discards the next block because its content is wrong, and requests it from another source.
     pub fn reject(&mut self) {
         let slot = self.slots.front_mut().expect("a block is left");
         let State::Arrived { content, source } = &slot.state else {
@@ -158,8 +161,8 @@ impl Download {
         self.slots.is_empty()
     }
 
-    /// Says whether each source lacks the next block, or has been silent for this number of ticks.
-    /// The download goes on asking the silent ones.
+    /// Reports the next block as missing if every source lacks it or has been silent for
+    /// `timeout_ticks`. The download keeps asking the silent sources.
     #[must_use]
     pub fn not_found(&self, timeout_ticks: u64) -> Option<NotFound> {
         let slot = self.slots.front()?;
@@ -208,7 +211,7 @@ impl Download {
         self.slots.get_mut(nth as usize)
     }
 
-    /// Lets blocks be requested again, unless they have arrived.
+    /// Marks requested blocks as wanted again, unless they have arrived.
     fn release(&mut self, blocks: &[RequestedBlock]) {
         for &block in blocks {
             if let Some(slot) = self.slot(block)
@@ -219,7 +222,7 @@ impl Download {
         }
     }
 
-    /// Makes a source the last one of those that respond equally well.
+    /// Moves a source behind all other sources with the same number of timeouts.
     fn demote(&mut self, bit: u64) {
         self.sources
             .sort_by_key(|source| (source.timeouts, source.bit == bit));
@@ -253,8 +256,8 @@ impl Download {
         config: &FetchConfig,
         now: u64,
     ) -> Option<(MemberId, FetchRequest)> {
-        // The blocks that fill the window may all wait for the first one, so that is always
-        // requested.
+        // Request the first block even if the window is full, because the blocks in the window may
+        // all be waiting for it.
         let is_full = self.is_window_full(config);
         if is_full && !matches!(self.slots.front()?.state, State::Wanted) {
             return None;
@@ -294,7 +297,9 @@ impl Download {
         }
 
         let source_of = |slot: &Slot| match slot.state {
-            State::Wanted => (self.sources.iter()).position(|it| slot.lacking & it.bit == 0),
+            State::Wanted => {
+                (self.sources.iter()).position(|source| slot.lacking & source.bit == 0)
+            }
             State::Asked | State::Arrived { .. } => None,
         };
         let is_free: Vec<bool> = self.sources.iter().map(Source::has_capacity).collect();
@@ -311,7 +316,8 @@ impl Download {
         Some((source, blocks.take(self.batch).collect()))
     }
 
-    /// Takes the blocks of a response, if it is for this download. Returns their cost.
+    /// Stores the blocks of a response, if it belongs to this download. Returns the bytes that they
+    /// count for in the rate limit.
     pub(super) fn receive(
         &mut self,
         from: MemberId,
@@ -319,7 +325,7 @@ impl Download {
         config: &FetchConfig,
         now: u64,
     ) -> u64 {
-        let Some(source) = self.sources.iter_mut().find(|it| it.member == from) else {
+        let Some(source) = self.sources.iter_mut().find(|source| source.member == from) else {
             return 0;
         };
         let Some(request) = source.take_request(response.id, now) else {
@@ -328,10 +334,10 @@ impl Download {
         source.adapt_window(now - request.sent_at, config);
         let bit = source.bit;
 
-        // A malformed response counts as one without any copy.
+        // Treat a malformed response as if the source lacked all requested blocks.
         let ids = request.blocks.iter().map(|block| block.id);
-        let contents = unpack(&self.object, ids, &response.blocks);
-        let contents = contents.unwrap_or_else(|| vec![None; request.blocks.len()]);
+        let contents = unpack(&self.object, ids, &response.blocks)
+            .unwrap_or_else(|| vec![None; request.blocks.len()]);
         let copies = contents.iter().flatten().count() as u64;
         let bytes: u64 = contents.iter().flatten().map(|content| cost(content)).sum();
         source.has_lacked_all = copies == 0;
@@ -349,7 +355,7 @@ impl Download {
             self.fill_slot(block, content, bit);
         }
 
-        // Requests stay a little below the size of a response, so that most are answered in full.
+        // Requests stay a little below the size of a response, so that most are served in full.
         if let Some(batch) = (u64::from(config.response_bytes) * copies * 7 / 8).checked_div(bytes)
         {
             self.batch = (batch as usize).clamp(1, LIST_MAX);
@@ -375,7 +381,7 @@ impl Download {
         let Some(slot) = self.slot(block) else { return };
 
         match content {
-            // Another response was faster, or the user has rejected the copy of this source.
+            // Another response was faster, or the caller has rejected this source's copy.
             _ if matches!(slot.state, State::Arrived { .. }) || slot.lacking & source != 0 => {}
             Some(content) => {
                 let bytes = cost(&content);

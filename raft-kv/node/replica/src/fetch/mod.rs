@@ -1,9 +1,9 @@
-//! The one protocol that moves data between nodes: a member asks any other member for blocks of an
-//! object.
+//! The fetch protocol, which moves data between nodes: a member asks any other member for blocks of
+//! an object.
 //!
 //! An *object* has a name under which its *blocks* are equal on every member that has them. So each
 //! block may come from another member. This module knows nothing else about objects:
-//! [`objects`](super::objects) lists them.
+//! [`fetch_objects`](super::fetch_objects) lists them.
 //!
 //! ```text
 //! member that lacks blocks                          any other member
@@ -30,22 +30,23 @@ use crate::wire::{FetchRequest, FetchRequestId, FetchResponse};
 pub use download::{Block, Download, NotFound};
 pub use response::pack;
 
-/// What a block costs in addition to its content, in bytes. So windows and rates also limit the
-/// memory and the work for tiny blocks.
+/// The bytes that each block counts for in addition to its content. So windows and rates also limit
+/// the memory and the work for tiny blocks.
 const BLOCK_OVERHEAD_BYTES: u64 = 64;
 
-/// After a pause, the rate may be exceeded by the bytes of this many ticks.
+/// The burst size of the rate limit: an idle node saves up the bytes of this many ticks.
 const BURST_TICKS: i64 = 2;
 
-/// The limits of fetching.
+/// The sizes, rate limit and timeout of downloads from other members.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct FetchConfig {
-    /// About the size of a response, in bytes. It has at least one block.
+    /// The approximate size of a response, in bytes. A response has at least one block.
     pub response_bytes: u32,
-    /// How many responses of a download may be under way at first, or wait for their user. On a long
-    /// link, that grows to eight times as many.
+    /// The initial number of responses of a download that may be in flight or not yet consumed. On
+    /// a link with high latency, the window grows up to eightfold.
     pub window: usize,
-    /// The average rate of all downloads of a node. It leaves disks and network to the clients.
+    /// Limit on the average rate of all downloads of a node. It leaves disk and network bandwidth
+    /// for the clients.
     pub bytes_per_tick: u64,
     /// The shortest wait for a response, in ticks. It grows with a slow member.
     pub timeout_ticks: u64,
@@ -64,19 +65,20 @@ impl FetchConfig {
     }
 }
 
-/// Makes the requests for all downloads of a node.
+/// Creates the fetch requests for all downloads of a node, and limits their total rate.
 #[derive(Debug)]
 pub struct Requester {
     config: FetchConfig,
     next_id: FetchRequestId,
-    /// The time since the start, in ticks.
+    /// The time since the node started, in ticks.
     now: u64,
-    /// How many bytes the rate still permits. Responses that were under way make it negative.
+    /// The bytes that the rate limit still permits. Responses that were in flight can make it
+    /// negative.
     budget: i64,
 }
 
 impl Requester {
-    /// `boot` is the number of this start of the node.
+    /// Creates a requester. The node's boot number makes request ids unique across restarts.
     #[must_use]
     pub fn new(config: FetchConfig, boot: Boot) -> Self {
         Self {
@@ -90,7 +92,7 @@ impl Requester {
         }
     }
 
-    /// Passes the time.
+    /// Advances the clock, and refills the budget of the rate limit.
     pub fn tick(&mut self, elapsed_ticks: u32) {
         self.now += u64::from(elapsed_ticks);
 
@@ -100,7 +102,7 @@ impl Requester {
         self.budget = self.budget.saturating_add(earned).min(budget_max);
     }
 
-    /// Whether requests wait for a later tick, because of the rate.
+    /// Whether the rate limit delays requests until a later tick.
     #[must_use]
     pub fn is_throttled(&self) -> bool {
         self.budget <= 0
@@ -119,7 +121,7 @@ impl Requester {
         Some(request)
     }
 
-    /// Passes a response to a download, which ignores it unless it has asked for it.
+    /// Passes a response to a download, which ignores responses to requests that it has not sent.
     pub fn receive(&mut self, download: &mut Download, from: MemberId, response: &FetchResponse) {
         let bytes = download.receive(from, response, &self.config, self.now);
         self.budget = self.budget.saturating_sub_unsigned(bytes);

@@ -1,4 +1,4 @@
-//! The blocks in a response.
+//! Encodes and decodes the blocks in a fetch response, with checksums and compression.
 //!
 //! # Format
 //!
@@ -20,12 +20,13 @@ use crc32c::{crc32c, crc32c_append};
 use super::BLOCK_OVERHEAD_BYTES;
 use crate::wire::{BlockId, FetchRequest};
 
+/// The length that marks a block of which the sender has no intact copy.
 const NO_COPY: u32 = u32::MAX;
 /// Limit on the size that a request can ask for. The last block comes on top of it.
 const REQUESTED_BYTES_MAX: u32 = 1 << 20;
 /// Limit on the size of a response after decompression.
 const BYTES_MAX: usize = 16 << 20;
-/// Compression must save this part of a response.
+/// A response is sent compressed only if that saves more than its size divided by this number.
 const SAVING_MIN: usize = 8;
 
 /// Reads the blocks for the response to a request. `read` appends the content of a block, and
@@ -54,8 +55,8 @@ pub fn pack(request: &FetchRequest, mut read: impl FnMut(BlockId, &mut Vec<u8>) 
     compress(out).into()
 }
 
-/// The contents of the first of these blocks. A block with a wrong checksum counts as one without
-/// a copy. Returns none if the response is malformed.
+/// Decodes the blocks of a response, which are a prefix of `ids`. A block with a wrong checksum
+/// counts as missing. Returns `None` if the response is malformed.
 pub(super) fn unpack(
     object: &[u8],
     ids: impl Iterator<Item = BlockId>,
@@ -87,7 +88,7 @@ pub(super) fn unpack(
     (rest.is_empty() && !contents.is_empty()).then_some(contents)
 }
 
-/// What a block with this content counts for in windows and rates.
+/// The bytes that a block counts for in windows and rate limits: its content and a fixed overhead.
 pub(super) fn cost(content: &[u8]) -> u64 {
     content.len() as u64 + BLOCK_OVERHEAD_BYTES
 }

@@ -1,63 +1,65 @@
-//! A member that a download asks: its open requests, and how long to wait for them.
+//! A source of a download: a member with its open requests, its window and its adaptive timeout.
 
 use raft_core::MemberId;
 
 use super::FetchConfig;
 use crate::wire::{BlockId, FetchRequestId};
 
-/// A member may take this many times as long as it took for its last response.
+/// A request times out after this multiple of the source's usual response time.
 const SLOWDOWN_MAX: u64 = 4;
-/// How often the wait for a member doubles while it does not respond.
+/// Limit on how often the timeout doubles while a source does not respond.
 const DOUBLINGS_MAX: u32 = 3;
-/// A member is slow if this number of responses in a row have each taken this number of ticks. With
-/// the defaults, that is less than a tenth of the permitted rate.
+/// A source is slow if this many responses in a row have each taken at least
+/// [`SLOW_RESPONSE_TICKS`]. With the defaults, that is less than a tenth of the permitted rate.
 const SLOW_RESPONSES: u32 = 8;
 const SLOW_TICKS: u64 = 3;
-/// For how many overdue requests a late response still counts.
+/// Limit on the overdue requests that are kept, so that their late responses still count.
 const OVERDUE_MAX: usize = 128;
 /// A window grows up to this multiple of its first size.
 pub(super) const WINDOW_GROWTH_MAX: usize = 8;
 
-/// A request without a response.
+/// A fetch request whose response has not arrived yet.
 #[derive(Debug)]
 pub(super) struct OpenRequest {
     pub(super) id: FetchRequestId,
     pub(super) blocks: Vec<RequestedBlock>,
-    /// When it was sent, in ticks.
+    /// When the request was sent, in ticks.
     pub(super) sent_at: u64,
-    /// Whether the wait has ended, so that its blocks are requested again.
+    /// Whether the request has timed out, so that its blocks are requested again.
     pub(super) is_overdue: bool,
 }
 
 #[derive(Clone, Copy, Debug)]
 pub(super) struct RequestedBlock {
     pub(super) id: BlockId,
-    /// The number of blocks before it in the download.
+    /// The position of the block in the download, counted from 0.
     pub(super) position: u64,
 }
 
+/// A member that a download fetches blocks from.
 #[derive(Debug)]
 pub(super) struct Source {
     pub(super) member: MemberId,
-    /// Represents it in a set of sources.
+    /// The bit that represents this source in a bit set of sources.
     pub(super) bit: u64,
-    /// The oldest first.
+    /// The requests that have no response yet, the oldest first.
     requests: Vec<OpenRequest>,
-    /// How long its last response took, in ticks. None before the first one.
+    /// How long the source's last response took, in ticks. None before the first one.
     response_ticks: Option<u64>,
     /// The shortest time from a request to its response, in ticks. None before the first response.
     round_trip_ticks: Option<u64>,
-    /// By how many responses its window has grown.
+    /// How many responses the window has grown beyond its initial size.
     window_growth: usize,
-    /// Whether its last response had no copy. Then its speed means nothing.
+    /// Whether the last response had none of the requested blocks. Then its speed means nothing.
     pub(super) has_lacked_all: bool,
-    /// The number of its last responses that were slow.
+    /// The number of consecutive slow responses, up to the latest response.
     slow_responses: u32,
-    /// When it last responded, in ticks.
+    /// When the source last responded, in ticks.
     responded_at: u64,
-    /// How often it was overdue since then.
+    /// How often the source has timed out since its last response.
     pub(super) timeouts: u32,
-    /// While it is overdue: when the wait for its response began, in ticks.
+    /// When the wait for the overdue response began, in ticks. None unless the source has timed
+    /// out.
     silent_since: Option<u64>,
 }
 
@@ -83,21 +85,21 @@ impl Source {
         self.requests.iter().filter(|request| !request.is_overdue)
     }
 
-    /// Whether it may get another request. It gets only one at a time until it responds, because it
-    /// may be down, or its connection may be slow.
+    /// Whether the source may get another request. It gets only one at a time until it responds,
+    /// because it may be down, or its connection may be slow.
     pub(super) fn has_capacity(&self) -> bool {
         let responds = self.response_ticks.is_some() && self.timeouts == 0;
         responds || self.awaited().next().is_none()
     }
 
-    /// How many responses may be under way while it is the preferred source.
+    /// How many responses may be in flight while this source is the preferred one.
     pub(super) fn window(&self, config: &FetchConfig) -> usize {
         config.window + self.window_growth
     }
 
-    /// Notes that a response has arrived after this time. Each prompt one enlarges the window, which
-    /// so doubles in a round trip. A late one has waited in a queue, where more would only delay the
-    /// appends on the same link.
+    /// Adapts the window to a response that took `ticks`. A prompt response enlarges the window,
+    /// which so doubles in each round trip. A late response shrinks it: that response has waited in
+    /// a queue, where more would only delay `AppendEntries` on the same link.
     pub(super) fn adapt_window(&mut self, ticks: u64, config: &FetchConfig) {
         let round_trip = self.round_trip_ticks.unwrap_or(ticks).min(ticks);
         self.round_trip_ticks = Some(round_trip);
@@ -109,7 +111,7 @@ impl Source {
         };
     }
 
-    /// Whether it is slow, and the other one may be much faster.
+    /// Whether this source is slow, and `other` may be much faster.
     pub(super) fn is_slower_than(&self, other: &Self) -> bool {
         let is_faster = |ticks: u64| 2 * ticks < self.response_ticks.unwrap_or(0);
         self.slow_responses >= SLOW_RESPONSES
@@ -118,7 +120,7 @@ impl Source {
             && other.response_ticks.is_none_or(is_faster)
     }
 
-    /// Whether it has owed a response for this long, in ticks.
+    /// Whether the source has timed out, and has owed a response for at least `ticks`.
     pub(super) fn is_silent_for(&self, ticks: u64, now: u64) -> bool {
         self.silent_since.is_some_and(|since| now - since >= ticks)
     }
@@ -131,7 +133,7 @@ impl Source {
         self.requests.push(request);
     }
 
-    /// Takes the request for which a response has arrived.
+    /// Removes and returns the request whose response has arrived, and records the response time.
     pub(super) fn take_request(&mut self, id: FetchRequestId, now: u64) -> Option<OpenRequest> {
         let nth = self.requests.iter().position(|request| request.id == id)?;
         let request = self.requests.remove(nth);
@@ -149,8 +151,8 @@ impl Source {
         Some(request)
     }
 
-    /// Ends the wait for the repetitions of a request that it has answered. It ignores those that
-    /// arrive while it works on the first one. Returns their blocks.
+    /// Stops waiting for the retries of a request that now has its response, and returns their
+    /// blocks. The source ignores retries that arrive while it works on the original request.
     pub(super) fn give_up_repetitions(&mut self, answered: &OpenRequest) -> Vec<RequestedBlock> {
         let first = |request: &OpenRequest| request.blocks.first().map(|block| block.position);
 
@@ -164,7 +166,7 @@ impl Source {
         blocks
     }
 
-    /// Ends the wait for all its requests if a response is overdue. Returns their blocks.
+    /// Marks all open requests as overdue if the oldest has timed out, and returns their blocks.
     pub(super) fn expire(&mut self, config: &FetchConfig, now: u64) -> Option<Vec<RequestedBlock>> {
         let since = self.waits_since(self.awaited().next()?);
         let timeout = if self.timeouts == 0 {
@@ -172,7 +174,7 @@ impl Source {
             let usual = self.response_ticks.max(self.round_trip_ticks);
             (SLOWDOWN_MAX * usual.unwrap_or(0)).max(config.timeout_ticks)
         } else {
-            // One slow response, as after a pause of the process, must not delay every repetition.
+            // One slow response, as after a pause of the process, must not delay every retry.
             config.timeout_ticks << self.timeouts.min(DOUBLINGS_MAX)
         };
         if now - since < timeout {
@@ -183,15 +185,19 @@ impl Source {
         self.window_growth = 0;
         self.silent_since.get_or_insert(since);
 
-        let blocks = self.awaited().flat_map(|request| &request.blocks);
-        let blocks = blocks.copied().collect();
+        let blocks = self
+            .awaited()
+            .flat_map(|request| &request.blocks)
+            .copied()
+            .collect();
         for request in &mut self.requests {
             request.is_overdue = true;
         }
         Some(blocks)
     }
 
-    /// A member responds in order, so a request first waits for the responses before it.
+    /// When the timeout of a request begins. A member responds in order, so a request first waits
+    /// for the responses before it.
     fn waits_since(&self, request: &OpenRequest) -> u64 {
         request.sent_at.max(self.responded_at)
     }

@@ -1,4 +1,4 @@
-//! Downloads from members that lack blocks, send wrong ones, are slow or are down.
+//! Tests downloads from members that lack blocks, send wrong blocks, are slow or are down.
 
 use std::collections::BTreeSet;
 
@@ -30,14 +30,14 @@ fn member(node: usize) -> MemberId {
     }
 }
 
-/// A member, and the network to it.
+/// A simulated source member, with its faults and its latency.
 #[derive(Clone, Default)]
 struct Server {
     lacks: BTreeSet<u64>,
-    /// The blocks that it sends with a wrong content and a right checksum.
+    /// The blocks that the server sends with wrong content but a valid checksum.
     falsifies: BTreeSet<u64>,
     is_down: bool,
-    /// The time for each response. It sends one after the other.
+    /// The time that each response takes. The server sends its responses one after another.
     response_ticks: u64,
     busy_until: u64,
     sent_blocks: usize,
@@ -49,10 +49,10 @@ struct World {
     servers: Vec<Server>,
     requester: Requester,
     download: Download,
-    /// The responses that are under way, with the times of their arrival.
+    /// The responses that are in flight, with the times of their arrival.
     responses: Vec<(u64, MemberId, FetchResponse)>,
     accepted: Vec<Bytes>,
-    /// The share of the responses that is lost, repeated, and delayed.
+    /// The probability of each network fault for a response: loss, duplication and delay.
     fault_percent: u8,
     rng: Rng,
     now: u64,
@@ -107,7 +107,7 @@ impl World {
         self.responses.extend(std::iter::repeat_n(arrival, copies));
     }
 
-    /// Lets a tick pass without using the blocks.
+    /// Advances one tick and exchanges messages, without accepting blocks.
     fn exchange(&mut self) {
         self.now += 1;
         self.requester.tick(1);
@@ -147,7 +147,10 @@ impl World {
     }
 
     fn sent_blocks(&self) -> Vec<usize> {
-        self.servers.iter().map(|it| it.sent_blocks).collect()
+        self.servers
+            .iter()
+            .map(|server| server.sent_blocks)
+            .collect()
     }
 }
 
@@ -166,7 +169,10 @@ fn one_intact_copy_of_each_block_is_enough_on_any_network() {
         let mut servers = healthy(rng.usize(1..5));
         for block in 0..200 {
             let intact = rng.usize(..servers.len());
-            for (_, server) in servers.iter_mut().enumerate().filter(|it| it.0 != intact) {
+            for (position, server) in servers.iter_mut().enumerate() {
+                if position == intact {
+                    continue;
+                }
                 match rng.u8(0..3) {
                     0 => server.lacks.insert(block),
                     1 => server.falsifies.insert(block),
@@ -223,7 +229,7 @@ fn a_slow_source_gives_way_to_a_faster_one() {
             server.response_ticks = ticks;
         }
 
-        // This one responds at once, but that does not make it a faster source.
+        // A source without any block responds at once, but that must not make it count as faster.
         let empty = Server {
             lacks: (0..1000).collect(),
             ..Server::default()
@@ -237,7 +243,7 @@ fn a_slow_source_gives_way_to_a_faster_one() {
     }
 }
 
-/// A member ignores the repetitions of a request that it is working on.
+/// A member ignores the retries of a request that it is working on.
 #[test]
 fn a_late_response_ends_the_wait_for_its_repetitions() {
     let mut world = World::new([3000; 10], healthy(1));

@@ -1,5 +1,5 @@
-//! The addresses that a node connects to: those in its log, those that others have
-//! [announced](super::announcer), and for a while those of former members.
+//! The peer addresses that a node connects to: the addresses in its log, those that peers have
+//! [announced](super::membership_announcer), and for a while those of former members.
 
 use std::collections::BTreeMap;
 
@@ -10,33 +10,33 @@ use super::{LocalNode, Outbox};
 use crate::bootstrap::{Formed, NodeAddresses};
 use crate::{Action, NotApplied, convert};
 
-/// The number of former members that this node still connects to.
+/// The maximum number of former members that this node still connects to.
 const FORMER_MAX: usize = 8;
-/// For how many election timeouts it does so after their removal, or after they have connected to
-/// this node. A removed node asks for votes once in a timeout, and gets the answer that it was
-/// removed.
+/// For how many election timeouts this node connects to a former member, after its removal or after
+/// it has connected to this node. A removed node requests votes once per timeout, and the response
+/// tells it that it was removed.
 const FORMER_TIMEOUTS: u32 = 10;
 
 /// Addresses that other nodes have announced.
 #[derive(Debug, Default)]
 pub(crate) struct LearnedAddresses {
     pub(crate) addresses: NodeAddresses,
-    /// The log position of the membership that they come from.
+    /// The log id of the membership that the announced addresses come from.
     pub(crate) at: LogId,
-    /// How long they are used.
+    /// The ticks until the announced addresses expire.
     for_ticks: u32,
 }
 
-/// A node that is no member any more.
+/// A node that has left the membership.
 #[derive(Debug)]
 struct FormerMember {
-    /// Its last address as a member.
+    /// The last address that the node had as a member.
     address: String,
-    /// Until when this node connects to it, in ticks since the start.
+    /// Until when this node connects to the former member, in ticks since the start.
     until: u64,
 }
 
-/// Where the other nodes are.
+/// The addresses of this node's peers.
 #[derive(Debug, Default)]
 pub(crate) struct Addresses {
     /// The addresses of the other nodes, and of some former members.
@@ -48,7 +48,7 @@ pub(crate) struct Addresses {
 }
 
 impl Addresses {
-    /// Begins with the addresses that the settings or the disk name.
+    /// Starts with the peer addresses from the configuration or the disk.
     pub(crate) fn start(&mut self, known: NodeAddresses, local: &LocalNode, out: &mut impl Outbox) {
         if !known.is_empty() {
             self.peers = known.clone();
@@ -72,12 +72,11 @@ impl Addresses {
     /// The leader and its address, as far as this node knows.
     pub(crate) fn leader(&self, local: &LocalNode) -> Option<(NodeId, &str)> {
         let leader = local.raft()?.leader()?;
-        let address = self.moved.get(&leader);
-        let address = address.or_else(|| self.peers.get(&leader));
+        let address = self.moved.get(&leader).or_else(|| self.peers.get(&leader));
         Some((leader, address.map_or("", String::as_str)))
     }
 
-    /// Names the leader, for a request that only the leader can carry out.
+    /// Builds the rejection that redirects a client to the leader.
     pub(crate) fn not_leader(&self, local: &LocalNode) -> NotApplied {
         let leader = self.leader(local);
         NotApplied::NotLeader {
@@ -90,7 +89,7 @@ impl Addresses {
         self.forget_former_members(local, out);
     }
 
-    /// Takes the addresses of an announced membership.
+    /// Learns peer addresses from a membership that `from` has announced.
     pub(crate) fn learn(
         &mut self,
         from: MemberId,
@@ -102,8 +101,8 @@ impl Addresses {
         let learned = &mut self.learned;
         match &local.phase {
             Phase::Formed(member) if member.core.leader() != Some(from.node) => {
-                // This is a candidate, or the leader of an older term. The present leader knows
-                // better.
+                // The sender is a candidate, or the leader of an older term. Trust only the current
+                // leader, if there is one.
                 if member.core.leader().is_some() {
                     return;
                 }
@@ -116,17 +115,17 @@ impl Addresses {
                     learned.at = formed.current_at;
                 }
 
-                // An older membership may have members that were removed since. The sender needs
-                // an answer in any case.
+                // An older membership may list members that were removed since, so skip those. Keep
+                // the sender's address in any case, because the sender needs a response.
                 let is_known = |node| {
                     status.membership.member(node).is_some()
                         || (node != from.node && status.membership.removed().contains(&node))
                         || learned.addresses.contains_key(&node)
                 };
-                let news = announced
+                let news: NodeAddresses = announced
                     .into_iter()
-                    .filter(|(node, _)| is_later || !is_known(*node));
-                let news: NodeAddresses = news.collect();
+                    .filter(|(node, _)| is_later || !is_known(*node))
+                    .collect();
                 learned.addresses.extend(news);
             }
             _ => {
@@ -150,8 +149,8 @@ impl Addresses {
         }
     }
 
-    /// The membership in this node's log has changed. It has better addresses than announcements of
-    /// the same or an earlier one.
+    /// Updates the addresses after the membership in this node's log has changed. The log overrides
+    /// announcements of the same or an earlier membership.
     pub(crate) fn on_membership_appended(&mut self, local: &LocalNode, out: &mut impl Outbox) {
         if let Phase::Formed(member) = &local.phase {
             let learned = &mut self.learned;
@@ -165,7 +164,7 @@ impl Addresses {
         self.refresh(local, out);
     }
 
-    /// Updates the addresses of the other nodes.
+    /// Recomputes the peer addresses, and tells the node loop if they have changed.
     pub(crate) fn refresh(&mut self, local: &LocalNode, out: &mut impl Outbox) {
         let Phase::Formed(member) = &local.phase else {
             return;
@@ -195,10 +194,13 @@ impl Addresses {
             self.former_members.pop_first();
         }
 
-        // A removed node gets an answer when it asks for votes.
-        let former = self.former_members.iter().rev();
-        let former = former.filter(|(_, former)| former.until > local.ticks);
-        let former = former.map(|(node, former)| (*node, former.address.clone()));
+        // Stay connected to recently removed nodes, so that their `RequestVote` gets a response.
+        let former = self
+            .former_members
+            .iter()
+            .rev()
+            .filter(|(_, former)| former.until > local.ticks)
+            .map(|(node, former)| (*node, former.address.clone()));
         all.extend(former.take(FORMER_MAX));
 
         // A node that was added again may have the same address as before.
@@ -215,7 +217,7 @@ impl Addresses {
         members
     }
 
-    /// Whether a node was a member, as far as this node knows, and is none now.
+    /// Whether this node knows `node` as a former member.
     pub(crate) fn is_former_member(&self, node: NodeId) -> bool {
         self.former_members.contains_key(&node)
     }
@@ -229,9 +231,10 @@ impl Addresses {
         }
     }
 
-    /// A node has connected. If it is no member any more, it may not know that it was removed. This
-    /// node can tell it only over a connection of its own. It uses the address that the node had as
-    /// a member, because a removed node must not choose what others connect to.
+    /// Connects to `node` for a while if it is a former member that has just connected. It may not
+    /// know that it was removed, and this node can tell it only over an outgoing connection. The
+    /// address is the one that `node` had as a member, because a removed node must not choose what
+    /// others connect to.
     pub(crate) fn connect_for_a_while(
         &mut self,
         node: NodeId,
@@ -246,7 +249,7 @@ impl Addresses {
     }
 }
 
-/// Until when to connect to a node that is no member, from now on.
+/// The tick at which a connection to a former member ends, if it is made or renewed now.
 fn former_until(local: &LocalNode) -> u64 {
     local.ticks + u64::from(FORMER_TIMEOUTS * local.election_timeout_ticks())
 }

@@ -1,16 +1,17 @@
-//! How a node learns the addresses of the others when its own log does not have them. A node that
-//! joins knows no address at all, and one that was away for long may know only outdated ones.
+//! Membership announcements, from which a node learns peer addresses that its own log lacks. A node
+//! that joins knows no address at all, and one that was offline for long may know only outdated
+//! ones.
 //!
-//! A node answers on connections that it makes itself. So the leader announces the membership, with
-//! all addresses, to every member that it does not hear, again and again. A member without a leader
-//! announces it to all others: it may be the only node that can win, and need the vote of one that
-//! does not know it. If it was away and its membership is old, the others answer with theirs. Every
-//! node announces it to a member that has lost its data.
+//! A node responds only on connections that it opens itself. So the leader repeatedly announces the
+//! membership, with all addresses, to every member that it does not hear from. A member without a
+//! leader announces it to all others: it may be the only node that can win, and need the vote of
+//! one that does not know it. If it was offline and its membership is old, the others respond with
+//! theirs. Every node announces the membership to a member that has lost its data.
 //!
 //! A node that joins belongs to the first cluster whose leader announces a membership with this
 //! node in its present incarnation, and to no other from then on. The first job of its core makes
 //! that durable, and before that its core sends nothing. Announcements say where the members are,
-//! and to whom this node listens (`strangers.rs`). Only the log says who votes.
+//! and to whom this node listens (`peer_filter.rs`). Only the log says who votes.
 
 use raft_core::{Index, MemberId, Membership, NodeId, PeerStatus, RoleName, Status};
 
@@ -21,10 +22,10 @@ use crate::bootstrap::{BootstrapMessage, Formed};
 use crate::unstarted::is_unstarted;
 use crate::{Action, CommittedMembers, PeerMessage, WorkerJob};
 
-/// Announces the membership regularly.
+/// The timer for periodic membership announcements.
 #[derive(Debug, Default)]
 pub(crate) struct Announcer {
-    /// The time until the next announcement.
+    /// The ticks until the next membership announcement.
     in_ticks: u32,
 }
 
@@ -41,8 +42,8 @@ impl Announcer {
         }
     }
 
-    /// Announces the membership if it is time: a leader to silent members, and a member without a
-    /// leader to all others.
+    /// Announces the membership if the timer has expired: a leader to silent members, and a member
+    /// without a leader to all others.
     pub(crate) fn announce_membership(
         &mut self,
         addresses: &Addresses,
@@ -94,15 +95,18 @@ fn announce_to_silent(heartbeat_ticks: u32, local: &LocalNode, out: &mut impl Ou
     let membership = &status.membership;
 
     let is_silent = |peer: &&PeerStatus| {
-        // A node that was away may not know all members.
+        // A peer that lacks the newest membership entry may not know all members.
         peer.match_index < status.membership_at.index
             || peer
                 .silent_ticks
                 .is_none_or(|ticks| ticks > 2 * u64::from(heartbeat_ticks))
     };
 
-    let silent = status.peers.iter().filter(is_silent);
-    let silent = silent.filter(|peer| membership.contains(peer.member));
+    let silent = status
+        .peers
+        .iter()
+        .filter(is_silent)
+        .filter(|peer| membership.contains(peer.member));
     announce_to(&status, silent.map(|peer| peer.member.node), local, out);
 }
 
@@ -115,7 +119,8 @@ pub(crate) fn announce_to(
     let Phase::Formed(member) = &local.phase else {
         panic!("only a member announces the membership");
     };
-    // The receiver checks the cluster id against it. A node that was added may not have it yet.
+    // The receiver checks the cluster id against the initial membership. A node that was added
+    // later may not have that membership yet.
     let Some(initial_membership) = &member.initial_membership else {
         return;
     };
@@ -151,8 +156,8 @@ pub(crate) fn answer_outdated(
     }
 }
 
-/// Sends the addresses of a committed membership to the clients, and records it for
-/// repairs. `at` is its log index.
+/// Publishes the addresses of a committed membership to the clients, and writes the membership to
+/// the file `members` for repairs. `at` is its log index.
 pub(crate) fn announce_members(at: Index, membership: &Membership, out: &mut impl Outbox) {
     let mut started = addresses::addresses(membership);
     started.retain(|node, _| !is_unstarted(membership, *node));

@@ -1,8 +1,9 @@
 //! Bounds the log of a follower whose database is slower than the leader's.
 //!
-//! Only applied entries can be compacted. So a follower with too many others ignores appends, as if
-//! they were lost, and still answers heartbeats. The leader sends the entries again, or a snapshot.
-//! If it needs this follower for a majority, writes slow down to the pace of its database.
+//! Only applied entries can be compacted. So a follower with too many unapplied entries ignores
+//! `AppendEntries`, as if the messages were lost, and still responds to heartbeats. The leader
+//! sends the entries again, or a snapshot. If it needs this follower for a majority, writes slow
+//! down to the pace of the follower's database.
 
 use std::collections::VecDeque;
 
@@ -11,19 +12,20 @@ use raft_core::{Entry, Index, PersistJob};
 use super::LocalNode;
 use crate::BackendStatus;
 
-/// The limit, as a multiple of what may wait for the disk. Applying that much should take as long
-/// as the leader needs to notice a lost append, so that the database is never idle.
+/// The limit on unapplied bytes, as a multiple of `backlog_bytes_max`. Applying that much should
+/// take as long as the leader needs to notice a lost `AppendEntries`, so that the database is never
+/// idle.
 const BACKLOGS_MAX: usize = 4;
-/// The number of chunks within the limit.
+/// The number of chunks into which the limit on unapplied bytes is divided for accounting.
 const CHUNKS: usize = 64;
 
-/// The entries that the log has got since the start, and that may not be applied yet.
+/// Tracks the size of the entries that were appended since the start, and may not be applied yet.
 #[derive(Debug, Default)]
 pub(crate) struct ApplyLag {
     chunks: VecDeque<Chunk>,
 }
 
-/// Consecutive entries.
+/// The last index and the total size of a range of consecutive entries.
 #[derive(Debug)]
 struct Chunk {
     last: Index,
@@ -52,17 +54,22 @@ impl ApplyLag {
         }
     }
 
-    /// Whether the node ignores appends.
+    /// Whether so many bytes are unapplied that the node ignores `AppendEntries`.
     pub(crate) fn is_too_large(&self, backend: BackendStatus, local: &LocalNode) -> bool {
-        // The lag must shrink without further appends. A blocked backend may wait for the state of
-        // a member, which needs a commit first.
-        let has_work = local.raft().is_some_and(|it| it.commit() > local.applied);
+        // Ignore `AppendEntries` only if the lag shrinks without them. A blocked backend may wait
+        // for the state of a member, which needs a commit first.
+        let has_work = local
+            .raft()
+            .is_some_and(|raft| raft.commit() > local.applied);
         if !backend.applies_on_thread || backend.is_blocked || !has_work {
             return false;
         }
 
-        let unapplied = self.chunks.iter().filter(|it| it.last > local.applied);
-        unapplied.map(|it| it.bytes).sum::<usize>() >= bytes_max(local)
+        let unapplied = self
+            .chunks
+            .iter()
+            .filter(|chunk| chunk.last > local.applied);
+        unapplied.map(|chunk| chunk.bytes).sum::<usize>() >= bytes_max(local)
     }
 }
 

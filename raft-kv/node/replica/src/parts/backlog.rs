@@ -1,5 +1,5 @@
-//! Back-pressure: a leader takes no requests while its disk has too much to write, or its state
-//! machine has entries to apply.
+//! Backpressure: a leader accepts no client requests while its disk has too much to write, or its
+//! state machine has entries to apply.
 
 use std::collections::VecDeque;
 
@@ -10,10 +10,10 @@ use super::LocalNode;
 /// Writes to the log that are not durable yet.
 #[derive(Debug, Default)]
 pub(crate) struct Backlog {
-    /// The number and the bytes of each, oldest first.
+    /// The id and the size in bytes of each pending log write, oldest first.
     jobs: VecDeque<(JobId, usize)>,
     bytes: usize,
-    /// See [`Self::is_stalled`].
+    /// Whether the leader has a backlog and a stalled disk. See [`Self::is_stalled`].
     is_stalled: bool,
 }
 
@@ -24,7 +24,7 @@ impl Backlog {
         self.bytes += bytes;
     }
 
-    /// Removes all jobs up to this one.
+    /// Removes the log writes up to and including `job`, which are durable now.
     pub(crate) fn durable(&mut self, job: JobId) {
         while let Some(&(id, bytes)) = self.jobs.front()
             && id <= job
@@ -34,19 +34,19 @@ impl Backlog {
         }
     }
 
-    /// Whether this node still leads, although its disk hangs and it has a backlog. Then it takes
-    /// requests, but refuses writes. This stays the same during a round, because the disk may
-    /// answer after the requests were taken, and leave most of the backlog.
+    /// Whether this node is still the leader, although it has a backlog and a stalled disk. It then
+    /// takes requests from the queue, but rejects writes. The value is constant during a round,
+    /// because the disk may respond after the requests were taken, and leave most of the backlog.
     pub(crate) fn is_stalled(&self) -> bool {
         self.is_stalled
     }
 
-    /// Call it at the end of a round.
+    /// Updates [`Self::is_stalled`]. Call this at the end of each round of the node loop.
     pub(crate) fn note_stall(&mut self, has_backlog: bool, local: &LocalNode) {
         self.is_stalled = has_backlog && local.raft().is_some_and(Raft::is_disk_stalled);
     }
 
-    /// Whether the log has too much to write.
+    /// Whether the pending log writes have reached the configured limit in bytes.
     pub(crate) fn is_log_busy(&self, local: &LocalNode) -> bool {
         self.bytes >= local.config.backlog_bytes_max
     }

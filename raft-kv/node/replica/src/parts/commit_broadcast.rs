@@ -1,22 +1,23 @@
-//! Sends the commit index to the followers soon, because clients may follow changes there.
+//! Sends a new commit index to the followers promptly, because clients may watch for changes there.
 
 use std::time::Duration;
 
 use super::LocalNode;
 
-/// How long the commit index waits for an append that it can go with. A client that writes without
-/// a pause causes the next append sooner. So an extra message is sent only when writes pause.
+/// How long a new commit index waits to be piggybacked on an `AppendEntries`. A client that writes
+/// continuously causes the next one sooner, so an extra message is sent only when writes pause.
 const COMMIT_WAITS_MAX: Duration = Duration::from_millis(1);
 
+/// The leader's timer for sending a new commit index to the followers.
 #[derive(Debug, Default)]
 pub(crate) struct CommitBroadcast {
-    /// When to send the commit index to the followers, if no append does so before.
+    /// When to send the commit index to the followers, unless an `AppendEntries` carries it first.
     at: Option<Duration>,
 }
 
 impl CommitBroadcast {
-    /// When to broadcast the commit index, if some follower lacks it. Ask after all actions are
-    /// carried out.
+    /// Returns when to broadcast the commit index, if a follower lacks it. Call this after all
+    /// actions are carried out.
     pub(crate) fn due_at(&mut self, now: Duration, local: &mut LocalNode) -> Option<Duration> {
         let needed = local
             .raft_mut()
@@ -26,14 +27,14 @@ impl CommitBroadcast {
         self.at
     }
 
-    /// Broadcasts the commit index if it is time. Returns whether that causes actions.
+    /// Broadcasts the commit index if the timer has expired. Returns whether that causes actions.
     pub(crate) fn poll(&mut self, now: Duration, local: &mut LocalNode) -> bool {
         if self.at.is_none_or(|at| now < at) {
             return false;
         }
         self.at = None;
 
-        // An append may have sent it meanwhile.
+        // An `AppendEntries` may have carried the commit index meanwhile.
         if let Some(core) = local.raft_mut()
             && core.needs_commit_broadcast()
         {

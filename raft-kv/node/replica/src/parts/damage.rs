@@ -1,9 +1,9 @@
-//! Replaces files that are found damaged while the node runs.
+//! Replaces files that are found to be corrupt while the node runs.
 //!
-//! The state machine has everything that the applied entries say. So the node needs no other one:
+//! The state machine holds the effects of all applied entries. So the repair needs no other node:
 //! the log continues in a new segment, and a snapshot replaces all earlier segments.
 //!
-//! The node acts on new damage at once. The same damage is reported again and again until it is
+//! The node acts on new corruption at once. The same corruption is reported repeatedly until it is
 //! gone, and must not cost a segment or a snapshot each time.
 
 use raft_core::{FetchId, Index, Membership};
@@ -13,20 +13,21 @@ use super::announcer::announce_members;
 use super::{LocalNode, Outbox};
 use crate::{Action, Exit, FoundDamage, Remedy, WorkerJob};
 
-/// The pause before the node tries again to begin a new segment, in election timeouts.
+/// The delay before the node retries a request for a new log segment, in election timeouts.
 const RETIRE_AGAIN_TIMEOUTS: u64 = 5;
 
-/// What the node has done about damage.
+/// The state of the repairs of corrupt files on a running node.
 #[derive(Debug, Default)]
 pub(crate) struct Damage {
-    /// The number of the newest damaged segment. It is retired with all lower ones.
+    /// The number of the newest corrupt log segment. It is retired together with all older
+    /// segments.
     newest_segment: Option<u64>,
-    /// While the node waits for a new segment: when to ask again, in ticks since the start.
+    /// When to repeat the pending request for a new log segment, in ticks since the start.
     retire_again_at: Option<u64>,
     record_again: Option<UnrecordedMembers>,
 }
 
-/// The content of the file `members` after a failure to write it.
+/// A membership whose write to the file `members` has failed, and will be retried.
 #[derive(Debug)]
 struct UnrecordedMembers {
     at: Index,
@@ -48,7 +49,7 @@ impl Damage {
         match found.remedy {
             Some(Remedy::ReplaceSnapshot(file)) => replace_snapshot(file, local),
             Some(Remedy::RetireSegment(number)) => self.on_damaged_segment(number, local, out),
-            // This also writes both copies of the superblock.
+            // Retiring the segments also rewrites both copies of the superblock.
             Some(Remedy::RewriteSuperblock) => self.retire_segments(local, out),
             Some(Remedy::RewriteMembers) => record_members_again(local, out),
             None => {}
@@ -62,7 +63,8 @@ impl Damage {
         }
     }
 
-    /// The entry at `index` could not be read for a fetch.
+    /// Handles a corrupt entry at `index` that the core wanted to read. Fails if the entry is not
+    /// applied yet.
     pub(crate) fn on_damaged_entry(
         &mut self,
         id: FetchId,
@@ -77,7 +79,7 @@ impl Damage {
         }
 
         self.on_damage(found, local, out);
-        // The follower that needs it receives the next snapshot instead.
+        // The follower that needs the entry receives the next snapshot instead.
         if let Some(core) = local.raft_mut() {
             core.fetched(id, Vec::new());
         }
@@ -92,7 +94,8 @@ impl Damage {
         }
     }
 
-    /// Repeats a request for a new segment. On a full disk, the log does not answer it.
+    /// Retries an overdue request for a new segment. On a full disk, the log does not respond to
+    /// it.
     pub(crate) fn poll_retirement(&mut self, local: &LocalNode, out: &mut impl Outbox) {
         if self.retire_again_at.is_some_and(|at| at <= local.ticks) {
             self.retire_again_at = None;
@@ -100,7 +103,7 @@ impl Damage {
         }
     }
 
-    /// The log has written all entries after `last` to new segments.
+    /// Requests compaction up to `last`, once the log writes all later entries to new segments.
     pub(crate) fn on_segments_retired(&mut self, last: Index, local: &mut LocalNode) {
         self.retire_again_at = None;
         if let Some(core) = local.raft_mut() {
@@ -108,7 +111,7 @@ impl Damage {
         }
     }
 
-    /// The file `members` could not be written.
+    /// Schedules a retry after a failed write of the file `members`.
     pub(crate) fn on_members_not_recorded(
         &mut self,
         at: Index,
@@ -125,14 +128,14 @@ impl Damage {
     /// Writes the file `members` again, if that is due.
     pub(crate) fn tick(&mut self, local: &LocalNode, out: &mut impl Outbox) {
         let unrecorded = self.record_again.as_ref();
-        let is_due = unrecorded.is_some_and(|it| it.retry_at_ticks <= local.ticks);
+        let is_due = unrecorded.is_some_and(|members| members.retry_at_ticks <= local.ticks);
         if is_due && let Some(UnrecordedMembers { at, membership, .. }) = self.record_again.take() {
             out.start_job(WorkerJob::RecordMembers { at, membership });
         }
     }
 }
 
-/// The file of a snapshot is damaged, so the core requests a new one.
+/// Tells the core that a snapshot file is corrupt, so that the core requests a new snapshot.
 pub(crate) fn replace_snapshot(file: SnapshotFile, local: &mut LocalNode) {
     if let Some(core) = local.raft_mut() {
         core.snapshot_damaged(file.last);

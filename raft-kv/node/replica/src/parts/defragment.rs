@@ -1,5 +1,5 @@
-//! Defragmentation frees the disk space of everything that is compacted, at once. Without it, a
-//! node keeps some garbage in the files of its backend, because removing all of it costs more.
+//! Defragmentation frees the disk space of all compacted data at once. Without it, a node keeps
+//! some garbage in the files of its backend, because removing all garbage costs more.
 
 use raft_core::Index;
 
@@ -9,19 +9,19 @@ use crate::Garbage;
 /// The progress of a defragmentation.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Defragmentation {
-    /// None is in progress. The last one, if there was one, has freed the space.
+    /// No defragmentation is in progress. The last one, if there was one, has freed the space.
     #[default]
     Done,
-    /// It waits for a snapshot that includes this entry.
+    /// The defragmentation waits for a snapshot that includes the entry at this index.
     Wanted(Index),
-    /// The snapshot at this entry has begun. The files that it replaces are still there.
+    /// The snapshot at this index has begun. The files that it replaces still exist.
     Begun(Index),
-    /// The snapshot could not be written.
+    /// The snapshot for the defragmentation could not be written.
     Failed,
 }
 
 impl Defragmentation {
-    /// The snapshot at this entry begins. Returns what it has to do with garbage.
+    /// Records that the snapshot at index `at` begins. Returns how much garbage it must remove.
     pub(crate) fn on_snapshot_begun(&mut self, at: Index) -> Garbage {
         match *self {
             Self::Wanted(from) if at >= from => {
@@ -38,7 +38,7 @@ impl Defragmentation {
         }
     }
 
-    /// Begins again, with everything that is compacted at the entry `from`.
+    /// Requests a new defragmentation, which covers all data that is compacted as of index `from`.
     pub(crate) fn request(&mut self, from: Index) {
         let from = match *self {
             Self::Wanted(earlier) => from.max(earlier),
@@ -47,22 +47,24 @@ impl Defragmentation {
         *self = Self::Wanted(from);
     }
 
-    /// `has_freed_space` says whether the files are gone that the snapshot at an entry has
-    /// replaced.
+    /// Requests the snapshot, or notices that the defragmentation is done. `has_freed_space`
+    /// returns whether the files that the snapshot at an index has replaced are deleted.
     pub(crate) fn poll(
         &mut self,
         has_freed_space: impl FnOnce(Index) -> bool,
         local: &mut LocalNode,
     ) {
         match *self {
-            // Repeated, because the core takes a snapshot in progress for the answer.
+            // Repeat the request, because the core counts a snapshot in progress as satisfying it.
             Self::Wanted(from) if local.applied >= from => {
                 if let Some(core) = local.raft_mut() {
                     core.request_snapshot();
                 }
             }
             Self::Begun(at) => {
-                let is_recorded = local.status().is_some_and(|it| it.snapshot.index >= at);
+                let is_recorded = local
+                    .status()
+                    .is_some_and(|status| status.snapshot.index >= at);
                 if is_recorded && has_freed_space(at) {
                     *self = Self::Done;
                 }

@@ -1,5 +1,5 @@
-//! Tells the core how long this node waits for its disk and its processor. The leader compares
-//! these delays to find slow members.
+//! Reports this node's disk sync latency and CPU wait to the core. The leader compares these delays
+//! to find slow members.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -8,13 +8,13 @@ use raft_core::{Delays, ProcessorWait};
 
 use super::LocalNode;
 
-/// The number of measurements behind a median. A few slow ones change nothing.
+/// The number of samples from which the median is taken, so that a few outliers change nothing.
 const SAMPLES: usize = 15;
 
-/// After a minute without a sync, the speed of the disk is unknown again.
+/// The time without a sync after which the disk's latency counts as unknown again: one minute.
 const IDLE_TICKS_MAX: u64 = 6_000;
 
-/// The last measurements of a time, in microseconds.
+/// The most recent latency samples, in microseconds.
 #[derive(Debug, Default)]
 struct RecentTimes(VecDeque<u32>);
 
@@ -27,7 +27,8 @@ impl RecentTimes {
         self.0.push_back(micros);
     }
 
-    /// None until there are enough measurements. The first ones after a start are often slow.
+    /// The median latency, or `None` until there are enough samples. The first samples after a
+    /// start are often slow.
     fn median_micros(&self) -> Option<u32> {
         if self.0.len() < SAMPLES {
             return None;
@@ -39,28 +40,30 @@ impl RecentTimes {
     }
 }
 
+/// This node's recent disk sync latency and CPU wait.
 #[derive(Debug, Default)]
 pub(crate) struct OwnDelays {
     sync_times: RecentTimes,
-    /// When the last of these syncs ended, in ticks since the start.
+    /// When the last sync of the log ended, in ticks since the start.
     synced_at: u64,
     processor_wait: ProcessorWait,
 }
 
 impl OwnDelays {
-    /// Sets how much this process has recently been kept from running.
+    /// Sets how long this process has recently waited for a CPU.
     pub(crate) fn set_processor_wait(&mut self, wait: ProcessorWait) {
         self.processor_wait = wait;
     }
 
-    /// A write to the log has ended, and took this long.
+    /// Records the duration of a completed write and sync of the log.
     pub(crate) fn note_sync(&mut self, took: Duration, local: &LocalNode) {
         self.sync_times.add(took);
         self.synced_at = local.ticks;
     }
 
     pub(crate) fn report(&mut self, local: &mut LocalNode) {
-        // Otherwise a disk that was slow for a moment would count as slow until the next writes.
+        // Forget old samples, or a disk that was briefly slow would count as slow until the next
+        // writes.
         if local.ticks - self.synced_at > IDLE_TICKS_MAX {
             self.sync_times.0.clear();
         }

@@ -11,48 +11,47 @@ use crate::objects::Object;
 use crate::wire::{BlockId, FetchRequest, FetchRequestId, FetchResponse};
 use crate::{Backend, WorkerJob};
 
-/// The most requests of one member that wait for the disk: two full windows. It repeats those beyond.
+/// The maximum number of fetch requests per member that wait for the disk: two full windows.
+/// Further requests are dropped, and the member retries them.
 const QUEUED_MAX: usize = 128;
 
-/// An object to read for a request, with what a thread needs for that.
+/// The object that a fetch request names, with the data that a worker thread needs to read it.
 #[derive(Debug)]
 pub enum ObjectToRead<O> {
-    /// With `log_end`, damaged files count too.
+    /// A snapshot file. If `log_end` is set, corrupt files are searched for its blocks too.
     Snapshot {
         file: SnapshotFile,
         log_end: Option<LogEnd>,
     },
-    Entries {
-        term: u64,
-        log_end: LogEnd,
-    },
-    Inventory {
-        log_end: LogEnd,
-    },
-    /// An object of the backend.
+    /// The log entries of one term.
+    Entries { term: u64, log_end: LogEnd },
+    /// The list of the entries and snapshots that this node has.
+    Inventory { log_end: LogEnd },
+    /// An object that the backend defines and reads.
     Backend(O),
     /// This node has no such object.
     Unknown,
 }
 
-/// Where the log ends. While that stays the same, its files need not be scanned again.
+/// The position at which the log ends. While it is unchanged, the log's files need no new scan.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LogEnd {
     last: LogId,
     durable: Index,
 }
 
+/// Serves the fetch requests of members, and limits how many wait for the disk.
 #[derive(Debug, Default)]
 pub(crate) struct FetchServer {
-    /// The requests of each member that wait for the disk, the oldest first.
+    /// The fetch requests of each member that wait for the disk, oldest first.
     queued: BTreeMap<NodeId, VecDeque<Subject>>,
 }
 
-/// The object and the first block of a request.
+/// The object name and the first block of a fetch request, by which a retry is recognized.
 type Subject = (Bytes, Option<BlockId>);
 
 impl FetchServer {
-    /// Lets a thread read the blocks that a member asks for. That may be this node.
+    /// Starts a worker job that reads the blocks that member `to` requests. `to` may be this node.
     pub(crate) fn respond<B: Backend>(
         &mut self,
         to: MemberId,
@@ -61,7 +60,7 @@ impl FetchServer {
         local: &LocalNode,
         out: &mut impl Outbox<Backend = B>,
     ) {
-        // A member repeats a request that takes long. The response to the first one still counts.
+        // Drop the retry of a slow request. The member still accepts the response to the original.
         let subject = (request.object.clone(), request.blocks.first().copied());
         let is_busy =
             |queued: &VecDeque<Subject>| queued.len() >= QUEUED_MAX || queued.contains(&subject);
@@ -92,8 +91,10 @@ impl FetchServer {
             return None;
         }
 
-        let queued = self.queued.get_mut(&to.node);
-        let queued = queued.expect("each result belongs to a queued request");
+        let queued = self
+            .queued
+            .get_mut(&to.node)
+            .expect("each result belongs to a queued request");
         queued.pop_front();
         if queued.is_empty() {
             self.queued.remove(&to.node);
@@ -107,7 +108,8 @@ impl FetchServer {
     }
 }
 
-/// None if the node cannot tell now whether it has blocks of the object.
+/// Resolves an object's name. Returns `None` if the node cannot tell now whether it has blocks of
+/// the object.
 fn object_to_read<B: Backend>(
     name: &[u8],
     backend: &mut B,
@@ -115,14 +117,15 @@ fn object_to_read<B: Backend>(
 ) -> Option<ObjectToRead<B::Object>> {
     let raft = local.raft()?;
     let Some(object) = Object::with_name(name) else {
-        // A copy would replace the data of a member that agrees with the majority.
+        // An outvoted follower serves no backend data: the copy would replace the data of a member
+        // that agrees with the majority.
         if local.is_outvoted && raft.leader() != Some(local.me().node) {
             return Some(ObjectToRead::Unknown);
         }
         return backend.object(name);
     };
 
-    // A scan of the log is only for repairs without a leader. A leader disturbs clients less.
+    // Scan the log only for repairs without a leader. Repair by a leader disturbs clients less.
     let log_end = raft.leader().is_none().then(|| LogEnd {
         last: raft.last(),
         durable: raft.status().durable,
@@ -151,7 +154,7 @@ mod tests {
 
     const ID: FetchRequestId = FetchRequestId { boot: 1, number: 0 };
 
-    /// Node 3 asks for a block. Returns whether it is read.
+    /// Requests a block as node 3. Returns whether the server starts a job to read it.
     fn ask(server: &mut FetchServer, object: Object, major: u64, local: &LocalNode) -> bool {
         let request = FetchRequest {
             id: ID,

@@ -1,4 +1,4 @@
-//! What all parts of a replica know: who this node is, its core, and the time.
+//! The state that all components of a replica share: the node's identity, Raft core and clock.
 
 use raft_core::{
     Identity, Index, LogId, MemberId, Membership, NodeId, Raft, RoleName, Status, Term,
@@ -10,75 +10,77 @@ use crate::ReplicaConfig;
 use crate::bootstrap::Bootstrap;
 use crate::unstarted::started_members;
 
-/// Limit on the time between two rounds, in ticks: 0.1 seconds. `/livez` relies on regular rounds.
-/// A pause counts as at most twice this time for the state machine.
+/// The longest sleep between two rounds of the node loop, in ticks: 0.1 seconds. `/livez` relies on
+/// regular rounds. For the state machine's clock, a process pause counts as at most twice this
+/// time.
 const SLEEP_TICKS_MAX: u32 = 10;
 
-/// How long a repair waits for a member, in election timeouts. That may have to read its whole log
-/// first.
+/// How long a log repair waits for a member's response, in election timeouts. The member may have
+/// to read its whole log first.
 const REPAIR_TIMEOUTS: u64 = 3;
 
-/// How far the node is on its way into a cluster.
+/// The node's progress in bootstrapping or joining a cluster.
 #[derive(Clone, Debug)]
 pub(crate) enum Phase {
-    /// It bootstraps a cluster with other nodes.
+    /// The node bootstraps a new cluster with other nodes.
     Forming(Bootstrap),
-    /// All nodes agree on the first membership. The state of a backup is being written as the first
-    /// snapshot.
+    /// The node writes the state of a backup as its first snapshot. All nodes already agree on the
+    /// initial membership.
     Restoring(Box<SnapshotHead>),
-    /// It waits for a leader to add it.
+    /// The node waits for a leader to add it to an existing cluster.
     Joining,
+    /// The node belongs to a cluster, and runs a Raft core.
     Formed(Box<Member>),
 }
 
-/// A node that belongs to a cluster.
+/// The state of a node that belongs to a cluster.
 #[derive(Clone, Debug)]
 pub(crate) struct Member {
     pub(crate) core: Raft,
-    /// The first membership of the cluster. None on a node that was added and has not received it
-    /// yet.
+    /// The initial membership of the cluster. `None` on a node that was added later and has not
+    /// received it yet.
     pub(crate) initial_membership: Option<Membership>,
-    /// Whether the disk records that the node belongs to the cluster. Only then may it say so to
-    /// others.
+    /// Whether the disk records that the node belongs to the cluster. Only then may the node tell
+    /// its peers that it does.
     pub(crate) durable: bool,
 }
 
-/// This node.
+/// The state that all components share: this node's configuration, identity, Raft core and clock.
 #[derive(Debug)]
 pub(crate) struct LocalNode {
     pub(crate) config: ReplicaConfig,
     pub(crate) identity: Identity,
     pub(crate) phase: Phase,
-    /// The last entry that the state machine has applied.
+    /// The index of the last entry that the state machine has applied.
     pub(crate) applied: Index,
     /// The term of the entry at `applied`.
     pub(crate) applied_term: Term,
-    /// The hashes of outputs and states up to there.
+    /// The hashes of command outputs and states up to `applied`, for the divergence check.
     pub(crate) hashes: OwnHashes,
-    /// The content of the file `members` at the start.
+    /// The committed membership that the file `members` held at startup, with its log index.
     pub(crate) recorded_members: Option<(Index, Membership)>,
     /// The time since the node started, in ticks.
     pub(crate) ticks: u64,
     /// For how many ticks this node has known no leader.
     leaderless_ticks: u32,
-    /// Whether the node has stopped, or failed. Then all events are ignored.
+    /// Whether the node has stopped or failed. A stopped node ignores all events.
     pub(crate) stopped: bool,
-    /// Whether clients cannot connect.
+    /// Whether clients cannot connect to this node's port.
     pub(crate) is_port_unusable: bool,
-    /// Whether the backend cannot serve them.
+    /// Whether the backend cannot serve clients.
     pub(crate) is_backend_unusable: bool,
-    /// Whether a majority has other results than this node.
+    /// Whether the divergence check has found that a majority disagrees with this node's results.
     pub(crate) is_outvoted: bool,
-    /// Whether the backend has been asked for a snapshot that has no result yet.
+    /// Whether the backend is taking a snapshot, and has not reported the result yet.
     pub(crate) is_taking_snapshot: bool,
     /// Whether the disk has no space for the log.
     pub(crate) is_log_full: bool,
-    /// How often the file of a received snapshot has found no space.
+    /// The number of times that writing a received snapshot has failed because the disk was full.
     pub(crate) receives_without_space: u64,
 }
 
 impl LocalNode {
-    /// `applied` is the last entry that the state machine holds already.
+    /// Creates the state of a node whose state machine already holds the entries up to `applied`.
     pub(crate) fn new(
         config: ReplicaConfig,
         identity: Identity,
@@ -109,7 +111,7 @@ impl LocalNode {
         self.identity.member
     }
 
-    /// The core; none until the cluster is formed.
+    /// The Raft core, or `None` until the node belongs to a cluster.
     pub(crate) fn raft(&self) -> Option<&Raft> {
         match &self.phase {
             Phase::Forming(_) | Phase::Restoring(_) | Phase::Joining => None,
@@ -117,7 +119,7 @@ impl LocalNode {
         }
     }
 
-    /// The core, for passing an event; none after the node has stopped.
+    /// The mutable Raft core, or `None` if the node belongs to no cluster yet or has stopped.
     pub(crate) fn raft_mut(&mut self) -> Option<&mut Raft> {
         match &mut self.phase {
             Phase::Formed(member) if !self.stopped => Some(&mut member.core),
@@ -125,12 +127,12 @@ impl LocalNode {
         }
     }
 
-    /// The core, in code that only runs once the cluster is formed.
+    /// The Raft core. Panics if the node belongs to no cluster yet.
     pub(crate) fn core(&self) -> &Raft {
         self.raft().expect("the cluster is formed")
     }
 
-    /// The mutable core, for passing an event, in code that never runs after the node has stopped.
+    /// The mutable Raft core. Panics if the node belongs to no cluster yet or has stopped.
     pub(crate) fn core_mut(&mut self) -> &mut Raft {
         self.raft_mut()
             .expect("the cluster is formed, and the node has not stopped")
@@ -144,7 +146,7 @@ impl LocalNode {
         self.raft().map_or(Term::ZERO, Raft::term)
     }
 
-    /// The role in the cluster. A node that belongs to none is a follower.
+    /// This node's Raft role. A node that belongs to no cluster counts as a follower.
     pub(crate) fn role(&self) -> RoleName {
         self.raft().map_or(RoleName::Follower, Raft::role)
     }
@@ -157,7 +159,7 @@ impl LocalNode {
         }
     }
 
-    /// Passes the time to the core, or to the bootstrap.
+    /// Advances the clock of the Raft core, or of the bootstrap protocol.
     pub(crate) fn tick(&mut self, elapsed_ticks: u32) {
         match &mut self.phase {
             Phase::Forming(bootstrap) => bootstrap.tick(elapsed_ticks),
@@ -171,7 +173,7 @@ impl LocalNode {
         };
     }
 
-    /// Ticks until the core, or the bootstrap, does anything by itself.
+    /// The ticks until the next timer of the Raft core, or of the bootstrap protocol, expires.
     pub(crate) fn ticks_until_deadline(&self) -> u32 {
         match &self.phase {
             Phase::Forming(bootstrap) => bootstrap.ticks_until_deadline(),
@@ -184,29 +186,29 @@ impl LocalNode {
         self.config.core.election_timeout_ticks
     }
 
-    /// The ticks in this number of election timeouts.
+    /// Converts `count` election timeouts to ticks.
     pub(crate) fn timeouts(&self, count: u64) -> u64 {
         count * u64::from(self.election_timeout_ticks())
     }
 
-    /// How long a repair waits for a member, in ticks.
+    /// How long a log repair waits for a member's response, in ticks.
     pub(crate) fn repair_timeout_ticks(&self) -> u64 {
         self.timeouts(REPAIR_TIMEOUTS)
     }
 
-    /// How long the node sleeps at most between two rounds. It is well within a heartbeat, because
-    /// the core takes a process that is silent for longer for one that was paused.
+    /// The longest sleep between two rounds of the node loop. It is well below the heartbeat
+    /// interval, because the core treats a longer gap as a pause of the process.
     pub(crate) fn sleep_ticks_max(&self) -> u32 {
         (self.config.core.heartbeat_ticks / 2).clamp(1, SLEEP_TICKS_MAX)
     }
 
-    /// Whether this node has known no leader for this number of election timeouts.
+    /// Whether this node has known no leader for at least `timeouts` election timeouts.
     pub(crate) fn is_leaderless_for(&self, timeouts: u32) -> bool {
         let timeout_ticks = timeouts.saturating_mul(self.election_timeout_ticks());
         self.leaderless_ticks >= timeout_ticks && self.raft().and_then(Raft::leader).is_none()
     }
 
-    /// The newest committed membership, while damage has removed it from the log.
+    /// The newest committed membership, if corruption has removed its entry from the log.
     pub(crate) fn lost_membership(&self) -> Option<&Membership> {
         let raft = self.raft()?;
         let (at, recorded) = self.recorded_members.as_ref()?;
@@ -214,19 +216,20 @@ impl LocalNode {
         is_lost.then_some(recorded)
     }
 
-    /// The index of the lost membership, if that says that a node was removed and this one was not.
+    /// The log index of the [lost membership](Self::lost_membership), if that membership lists
+    /// `node` as removed and still contains this node.
     pub(crate) fn lost_removal(&self, node: NodeId) -> Option<Index> {
         let lost = self.lost_membership()?;
         let (at, _) = self.recorded_members.as_ref()?;
         (lost.removed().contains(&node) && lost.contains(self.me())).then_some(*at)
     }
 
-    /// The membership, also if damage has removed it from the log.
+    /// The newest known membership, even if corruption has removed its entry from the log.
     pub(crate) fn known_membership(&self) -> Option<&Membership> {
         self.lost_membership().or(self.raft().map(Raft::membership))
     }
 
-    /// The other members. Only they may read this node's data.
+    /// The other members that have started. Only these members may fetch this node's data.
     pub(crate) fn other_members(&self) -> impl Iterator<Item = MemberId> {
         let members = self
             .known_membership()
@@ -235,7 +238,7 @@ impl LocalNode {
         members.filter(|member| *member != self.me())
     }
 
-    /// See [`sources`].
+    /// The members to fetch missing data from, in the order of [`fetch_sources`].
     pub(crate) fn sources(&self) -> Vec<MemberId> {
         let leader = self.raft().and_then(Raft::leader);
         let of_members = |members| sources(self.me(), members, leader);
@@ -243,10 +246,12 @@ impl LocalNode {
     }
 }
 
-/// The members to ask for something that this node lacks. Its own damaged files come first, because
-/// they need no network. The leader comes last, because the clients need it.
+/// The members to fetch missing data from, in order of preference. This node comes first, because
+/// its own corrupt files need no network. The leader comes last, because it is busy with clients.
 pub(crate) fn sources(me: MemberId, members: &Membership, leader: Option<NodeId>) -> Vec<MemberId> {
-    let mut sources: Vec<MemberId> = started_members(members).filter(|it| *it != me).collect();
+    let mut sources: Vec<MemberId> = started_members(members)
+        .filter(|member| *member != me)
+        .collect();
     sources.sort_by_key(|member| Some(member.node) == leader);
     sources.insert(0, me);
     sources

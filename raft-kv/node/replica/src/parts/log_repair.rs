@@ -1,10 +1,12 @@
-//! Fetches the snapshot and the entries that a node with a claim has lost, while it has no leader.
+//! Repairs a corrupt log while there is no leader: fetches the lost snapshot and entries from other
+//! members, up to the node's claim (the old end of its log).
 //!
 //! An attempt fetches the inventories of all nodes, and then follows the best
-//! [route](crate::route). If that does not reach the claim, the node still takes what there is.
+//! [route](crate::route). If that route does not reach the claim, the node still takes the entries
+//! that are available.
 //!
 //! Entries and blocks of snapshots are [objects](crate::objects). So a node can take each block
-//! from whichever node can still read it, also from that node's damaged files.
+//! from whichever node can still read it, even from that node's corrupt files.
 
 use std::collections::BTreeMap;
 
@@ -21,26 +23,27 @@ use crate::objects::Object;
 use crate::route::{Inventories, OwnLog, Route};
 use crate::wire::{BlockId, Inventory, decode_inventory};
 
-/// How long a node waits for a leader before its first attempt, and between two attempts, in
+/// How long a node waits for a leader before its first repair attempt, and between two attempts, in
 /// election timeouts.
 const PAUSE_TIMEOUTS: u64 = 2;
-/// How long it waits before it repeats an attempt with the same inventories. That may read all
-/// data.
+/// How long a node waits before it retries a repair with unchanged inventories, in election
+/// timeouts. Each retry may read all data.
 const REPEAT_TIMEOUTS: u64 = 15;
 
-/// What a node still lacks after it has asked all others.
+/// The data that a log repair could not fetch from any member.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NotFound {
-    /// A sentence that names it.
+    /// A sentence that describes the missing data.
     pub what: String,
-    /// The nodes that have not answered, and may have a copy.
+    /// The nodes that have not responded, and may have a copy of the missing data.
     pub silent: Vec<NodeId>,
 }
 
+/// Fetches lost entries and snapshots from other members while there is no leader.
 #[derive(Debug, Default)]
 pub(crate) struct LogRepair {
     stage: Stage,
-    /// The earliest time for the next attempt, in ticks since the start.
+    /// The earliest time for the next repair attempt, in ticks since the start.
     not_before: u64,
     last_attempt: Option<LastAttempt>,
     not_found: Option<NotFound>,
@@ -57,18 +60,18 @@ struct LastAttempt {
 enum Stage {
     #[default]
     Idle,
-    /// Waits for the inventory of each member.
+    /// The repair waits for each member's inventory of entries and snapshots.
     Listing(Vec<(MemberId, Download)>),
-    /// Waits for the snapshot of the route.
+    /// The repair waits for the snapshot with which its route begins.
     Snapshot(Attempt, Route),
-    /// Waits for the entries of the route's next term.
+    /// The repair waits for the entries of the next term on its route.
     Entries(Attempt, Route, Download),
 }
 
 #[derive(Debug)]
 struct Attempt {
     inventories: Inventories,
-    /// The members that respond, including this one.
+    /// The members that respond to the repair's requests, including this node.
     sources: Vec<MemberId>,
     /// The first reason why the attempt could not follow a route.
     obstacle: Option<String>,
@@ -89,16 +92,18 @@ impl LogRepair {
         matches!(self.stage, Stage::Snapshot(..))
     }
 
-    /// Leaves silent members out of an attempt.
+    /// Excludes silent members from the sources of a repair attempt.
     fn drop_sources(&mut self, attempt: &mut Attempt, silent: &[NodeId]) {
         if !silent.is_empty() {
-            attempt.sources.retain(|it| !silent.contains(&it.node));
-            // With them, the same attempt may succeed next time.
+            attempt
+                .sources
+                .retain(|source| !silent.contains(&source.node));
+            // Allow an early retry: the same attempt may succeed once these members respond.
             self.last_attempt = None;
         }
     }
 
-    /// What the last attempt to repair the log could not find. None while there is a leader.
+    /// The data that the last repair attempt could not find. `None` while there is a leader.
     pub(crate) fn not_found(&self) -> Option<&NotFound> {
         self.not_found.as_ref()
     }
@@ -119,7 +124,7 @@ impl LogRepair {
 
         match self.stage {
             Stage::Idle if self.not_before <= local.ticks => self.fetch_inventories(local),
-            // The announcement of a leader has replaced the transfer.
+            // A snapshot that a leader has announced has replaced the repair's transfer.
             Stage::Snapshot(..) if !receiver.is_receiving_for_repair() => {
                 *self = Self::default();
             }
@@ -151,10 +156,13 @@ impl LogRepair {
         };
 
         match std::mem::take(&mut self.stage) {
-            Stage::Listing(downloads) if downloads.iter().all(|(_, it)| has_ended(it)) => {
+            Stage::Listing(downloads)
+                if downloads.iter().all(|(_, download)| has_ended(download)) =>
+            {
                 self.begin_attempt(&downloads, local, receiver, out);
             }
-            // Entries could arrive faster than the disk writes them, and would pile up in memory.
+            // Wait while the log is busy: entries could arrive faster than the disk writes them,
+            // and would pile up in memory.
             Stage::Entries(attempt, route, download) if !is_log_busy => {
                 self.append_arrived(attempt, route, download, local);
             }
@@ -173,7 +181,7 @@ impl LogRepair {
         let mut sources = Vec::new();
         for (member, download) in downloads {
             let block = download.arrived().next();
-            if let Some(Ok(inventory)) = block.map(|it| decode_inventory(&it.content)) {
+            if let Some(Ok(inventory)) = block.map(|block| decode_inventory(&block.content)) {
                 inventories.insert(member.node, inventory);
                 sources.push(*member);
             }
@@ -222,7 +230,7 @@ impl LogRepair {
         }
     }
 
-    /// The snapshot of the route has arrived, or was given up.
+    /// Continues the repair after the route's snapshot has arrived, or its transfer has failed.
     pub(crate) fn on_snapshot(
         &mut self,
         received: Result<(), NotReceived>,
@@ -241,7 +249,7 @@ impl LogRepair {
                 self.fetch_entries(attempt, route, local);
             }
             Ok(()) => self.end_attempt(attempt, local),
-            // An older snapshot, or a shorter log, may do.
+            // Try another route: an older snapshot, or a shorter log, may be enough.
             Err(NotReceived { why, silent, .. }) => {
                 self.drop_sources(&mut attempt, &silent);
                 attempt.inventories.exclude(file);
@@ -280,8 +288,10 @@ impl LogRepair {
     ) {
         let term = route.ends.last().expect("a term is being fetched").term.0;
         let arrived = download.arrived().count();
-        let entries = download.arrived().map_while(|block| entry(term, block));
-        let entries: Vec<Entry> = entries.collect();
+        let entries: Vec<Entry> = download
+            .arrived()
+            .map_while(|block| entry(term, block))
+            .collect();
 
         download.accept(entries.len());
         if entries.len() < arrived {
@@ -290,7 +300,7 @@ impl LogRepair {
 
         if let Some(last) = entries.last().map(|entry| entry.id) {
             let prev = std::mem::replace(&mut route.prev, last);
-            // The core also refuses the entries if a leader has appeared. Then no reason is shown.
+            // The core also rejects the entries if a leader has appeared. Then no reason is shown.
             if !local.core_mut().repair_entries(prev, entries.into()) {
                 let why = "it cannot append the copies of the other nodes; its disk may be full";
                 attempt.obstacle = Some(why.into());
@@ -308,7 +318,7 @@ impl LogRepair {
         }
     }
 
-    /// Records what is missing, unless the claim has ended.
+    /// Ends a repair attempt, and records the missing data if the node still has a claim.
     fn end_attempt(&mut self, attempt: Attempt, local: &LocalNode) {
         self.not_before = local.ticks + local.timeouts(PAUSE_TIMEOUTS);
         let raft = local.core();
@@ -327,8 +337,9 @@ impl LogRepair {
 
         let silent = local
             .other_members()
-            .filter(|it| !attempt.sources.contains(it));
-        let silent = silent.map(|member| member.node).collect();
+            .filter(|member| !attempt.sources.contains(member))
+            .map(|member| member.node)
+            .collect();
         self.not_found = Some(NotFound { what, silent });
     }
 }
@@ -356,7 +367,7 @@ mod tests {
     use crate::parts::testing::{Actions, TIMEOUT, damaged_node, pass_time};
     use crate::wire::{EntryRun, FetchResponse, encode_inventory};
 
-    /// Runs a repair of entries 2 and 3, of which each node has those up to `last`.
+    /// Runs a repair of the lost entries 2 and 3. Each node has the entries up to index `last`.
     fn repair(last: u64) -> (LogRepair, LocalNode) {
         let mut local = damaged_node(LogId::new(3, 2));
         let term_before = Some(local.raft().unwrap().last().term.0);

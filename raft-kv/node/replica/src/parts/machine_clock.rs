@@ -1,7 +1,8 @@
-//! The time of the state machine.
+//! The clock that drives the state machine's timers, such as the expiry of leases.
 //!
-//! While a leader takes no requests, or its process is paused, clients cannot renew what expires.
-//! So this time counts only when the leader takes requests again, and then only a small part of it.
+//! While a leader accepts no requests, or its process is paused, clients cannot renew what expires.
+//! So such a period counts only once the leader accepts requests again, and then only a small part
+//! of it.
 
 use raft_core::RoleName;
 
@@ -9,21 +10,24 @@ use super::LocalNode;
 use crate::Backend;
 use crate::ticks::TICK;
 
+/// Passes elapsed time to the state machine, but only while the node accepts client requests.
 #[derive(Debug, Default)]
 pub(crate) struct MachineClock {
-    /// The time that was not passed to the state machine yet, in ticks.
+    /// The elapsed time that has not been passed to the state machine yet, in ticks.
     ticks: u32,
     /// Whether any round took requests since time was last passed to the state machine.
     took_requests: bool,
 }
 
 impl MachineClock {
-    /// Says whether the next round takes requests. It does so before it passes the time.
+    /// Records whether the next round of the node loop accepts requests. A round takes its requests
+    /// before it advances the clock.
     pub(crate) fn note_round(&mut self, takes_requests: bool) {
         self.took_requests |= takes_requests;
     }
 
-    /// Passes the time to the state machine, and proposes the commands that it returns.
+    /// Advances the state machine's clock, and proposes the commands that the state machine
+    /// returns.
     pub(crate) fn tick(
         &mut self,
         elapsed_ticks: u32,
@@ -35,12 +39,13 @@ impl MachineClock {
             return;
         }
 
-        // A node that sleeps always wakes up slightly late, so a pause is longer than that.
+        // Cap the time at twice the longest sleep. A sleep always ends slightly late, so only a
+        // longer gap is a pause.
         let elapsed_ticks = std::mem::take(&mut self.ticks).min(2 * local.sleep_ticks_max());
         let elapsed_ms = elapsed_ticks.saturating_mul(TICK.as_millis() as u32);
 
-        // Before it has applied an entry of its own term, a leader may lack commands of earlier
-        // ones.
+        // Until a leader has applied an entry of its own term, its state may lack commands of
+        // earlier terms.
         let term = local.term();
         let leads = local.role() == RoleName::Leader && local.applied_term == term;
 
@@ -48,7 +53,7 @@ impl MachineClock {
         if let Some(core) = local.raft_mut()
             && !commands.is_empty()
         {
-            // The state machine returns a command again if it was refused.
+            // Ignore a rejected proposal: the state machine returns its commands again.
             let _ = core.propose(commands);
         }
     }

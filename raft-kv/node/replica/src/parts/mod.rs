@@ -1,7 +1,8 @@
-//! The parts of a [`Replica`](crate::Replica). Each owns its state, and none knows the replica.
+//! The components of a [`Replica`](crate::Replica). Each component owns its state, and has no
+//! reference to the replica.
 //!
-//! A part gets what it needs as arguments: usually the [`LocalNode`], which has the core and the
-//! time, and the [`Outbox`] for its actions.
+//! A component receives its dependencies as arguments: usually the [`LocalNode`], which holds the
+//! Raft core and the time, and the [`Outbox`] for its actions.
 
 pub(crate) mod addresses;
 pub(crate) mod announcer;

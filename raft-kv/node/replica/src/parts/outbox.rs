@@ -1,4 +1,4 @@
-//! Where the parts of a replica put their actions.
+//! `Outbox`: the queue to which the components of a replica add their actions.
 
 use std::collections::VecDeque;
 
@@ -6,12 +6,13 @@ use raft_core::{Envelope, NodeId};
 
 use crate::{Action, Backend, Notice, PeerMessage, WorkerJob};
 
-/// The queue of actions. A part names only those of its types that it uses.
+/// The queue of actions for the node loop. A component constrains only the associated types that it
+/// uses.
 pub(crate) trait Outbox {
     type Backend: Backend;
-    /// The waiter of a write.
+    /// The caller's handle for a pending write.
     type Write;
-    /// The waiter of a read.
+    /// The caller's handle for a pending read.
     type Read;
 
     fn push(&mut self, action: Action<Self::Backend, Self::Write, Self::Read>);

@@ -1,10 +1,11 @@
-//! Finds out which members each voter reaches, for the decisions in [`standby`](super::standby),
-//! for leadership transfers, and for the survey after a restart.
+//! Pings between members, which show which members each voter can reach. The results are used for
+//! [`standby`](super::standby) replacement, for leadership transfers, and for the survey after a
+//! restart.
 //!
 //! In Raft, followers talk only to the leader. So each voter pings the other voters, and the
-//! learners that may replace one. An answer says how long each of them has been silent for its
-//! sender. The leader therefore knows what the other voters see, and neither a new leader nor a
-//! restarted node has to start counting again.
+//! learners that may replace one. A pong says how long each of these members has been silent for
+//! the pong's sender. The leader therefore knows what the other voters see, and neither a new
+//! leader nor a restarted node has to start counting again.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -17,45 +18,47 @@ use super::{LocalNode, Outbox};
 use crate::ticks::{millis, ticks_in};
 use crate::wire::{PeerMessage, PingMessage};
 
-/// What this node knows from pings.
+/// The reachability of the other members, as this node has learned it from pings.
 #[derive(Debug, Default)]
 pub(crate) struct Pings {
     /// The time since the start, without the time in which the process was suspended. A node that
-    /// could not listen must not take the others for silent.
+    /// could not receive must not count its peers as silent.
     pub(crate) awake_ms: u64,
     next_at_ms: u64,
     contacts: BTreeMap<MemberId, Contact>,
     /// The last index of the log at the previous ping.
     last_index: Option<Index>,
-    /// When this node last received entries or a part of a snapshot.
+    /// When this node last received entries or a chunk of a snapshot.
     progress_at_ms: Option<u64>,
 }
 
 /// A member that this node pings.
 #[derive(Debug, Default)]
 struct Contact {
-    /// When it last answered, or when the pings began.
+    /// When the member last responded, or when this node began to ping it.
     answered_at_ms: u64,
-    /// When the newest ping was sent that it has answered. This time includes suspensions.
+    /// The send time of the newest ping that the member has responded to. Unlike `awake_ms`, this
+    /// time includes suspensions.
     asked_at_ms: Option<u64>,
-    /// The content of that answer.
+    /// The silences in the member's newest pong, as `(node, incarnation, silent_ms)`.
     silences: Vec<(u64, u64, u64)>,
 }
 
 impl Pings {
-    /// Records that this node has received data.
+    /// Records that this node has received entries or snapshot data, so its repair makes progress.
     pub(crate) fn note_progress(&mut self) {
         self.progress_at_ms = Some(self.awake_ms);
     }
 
-    /// How long a member has not answered. None if this node does not ping it.
+    /// How long `member` has not responded to pings. `None` if this node does not ping it.
     pub(crate) fn silent_ms(&self, member: MemberId) -> Option<u64> {
         Some(self.awake_ms - self.contacts.get(&member)?.answered_at_ms)
     }
 
-    /// Passes the time, and returns whether the next pings are due.
+    /// Advances the clock, and returns whether the next pings are due.
     pub(crate) fn tick(&mut self, elapsed_ticks: u32, local: &LocalNode) -> bool {
-        // A node that sleeps always wakes up slightly late, so a suspension is longer than that.
+        // Cap the time at twice the longest sleep. A sleep always ends slightly late, so only a
+        // longer gap is a suspension.
         self.awake_ms += millis(elapsed_ticks.min(2 * local.sleep_ticks_max()).into());
 
         let is_due = self.awake_ms >= self.next_at_ms;
@@ -65,15 +68,15 @@ impl Pings {
         is_due
     }
 
-    /// Pings these members, and forgets all others. `last` is the last index of the log.
+    /// Pings `members`, and forgets all other members. `last_index` is the last index of the log.
     pub(crate) fn send(
         &mut self,
         members: &[MemberId],
-        last: Index,
+        last_index: Index,
         local: &LocalNode,
         out: &mut impl Outbox,
     ) {
-        if (self.last_index.replace(last)).is_some_and(|before| before < last) {
+        if (self.last_index.replace(last_index)).is_some_and(|before| before < last_index) {
             self.note_progress();
         }
 
@@ -92,7 +95,7 @@ impl Pings {
         }
     }
 
-    /// Passes a ping or its answer. `from` is the node that the handshake of the connection named.
+    /// Handles a ping or a pong. `from` is the node that the connection's handshake named.
     pub(crate) fn receive(
         &mut self,
         from: MemberId,
@@ -110,13 +113,14 @@ impl Pings {
                 sent_ms,
                 silences,
             } => {
-                // A node with a new data directory does not answer for the member with its id.
+                // Ignore a pong from another incarnation: a node with a new data directory does not
+                // speak for the member with its id.
                 let Some(contact) = self.contacts.get_mut(&from) else {
                     return;
                 };
                 contact.answered_at_ms = self.awake_ms;
 
-                // A delayed answer shows that the member lives, but its content is outdated.
+                // A delayed pong shows that the member is alive, but its silences are outdated.
                 if boot == local.identity.boot.0
                     && contact.asked_at_ms.is_none_or(|at_ms| sent_ms > at_ms)
                 {
@@ -140,7 +144,8 @@ impl Pings {
             return;
         };
 
-        // A damaged node whose repair makes no progress is of no more use than a dead one.
+        // A corrupt node whose repair makes no progress is as useless as a dead one, so it sends no
+        // pong.
         let is_recent = |at_ms| self.awake_ms - at_ms < silent_after_ms(local);
         let is_stuck = raft.claim().is_some() && !self.progress_at_ms.is_some_and(is_recent);
         if is_stuck || local.stopped || !listens_to(from.node, addresses, local) {
@@ -148,7 +153,7 @@ impl Pings {
         }
 
         let silences = self.contacts.iter().map(|(member, contact)| {
-            // The member was not expected to answer again before the next ping.
+            // Count silence from the next ping, because no response was expected before then.
             let expected_at_ms = contact.answered_at_ms + ping_interval_ms(local);
             let silent_ms = self.awake_ms.saturating_sub(expected_at_ms);
             (member.node.0, member.incarnation.0, silent_ms)
@@ -181,14 +186,15 @@ impl Pings {
         }
     }
 
-    /// Whether a member has answered a recent ping.
+    /// Whether `member` has responded to a recent ping.
     pub(crate) fn answers(&self, member: MemberId, local: &LocalNode) -> bool {
         let contact = self.contacts.get(&member);
         let asked_at_ms = contact.and_then(|contact| contact.asked_at_ms);
         asked_at_ms.is_some_and(|at_ms| millis(local.ticks) - at_ms < silent_after_ms(local))
     }
 
-    /// How long a member has been silent for this node, and for each other voter that answers.
+    /// How long `member` has been silent in milliseconds, as seen by each responsive voter and by
+    /// this node.
     pub(crate) fn silences_of(
         &self,
         member: MemberId,
@@ -208,7 +214,7 @@ impl Pings {
     }
 }
 
-/// A member counts as silent after this time, in which it was sent four pings.
+/// The time without a pong after which a member counts as silent. It spans four pings.
 pub(crate) fn silent_after_ms(local: &LocalNode) -> u64 {
     2 * millis(local.timeouts(1))
 }

@@ -1,8 +1,9 @@
 //! Returns leadership to a voter with a higher priority.
 //!
-//! Priorities only order the candidates of an election, so another voter leads after an outage. It
-//! hands over when a preferred voter has been fit for a while. Each transfer doubles that time. So
-//! a voter that fails again and again interrupts the cluster less and less often.
+//! Priorities only order the candidates of an election, so another voter leads after an outage.
+//! That leader transfers leadership once a preferred voter has been healthy for a while. Each
+//! transfer doubles that time, so a voter that fails repeatedly interrupts the cluster less and
+//! less often.
 
 use std::collections::BTreeMap;
 
@@ -10,32 +11,32 @@ use raft_core::NodeId;
 
 use super::LocalNode;
 
-/// For how many election timeouts a voter has to be fit before the first transfer.
+/// For how many election timeouts a preferred voter must be healthy before the first transfer.
 const FIT_TIMEOUTS: u64 = 10;
-/// The most times that this doubles: to about ten minutes by default.
+/// How often the wait before a transfer doubles at most: to about ten minutes by default.
 const DOUBLINGS_MAX: u32 = 6;
-/// After this number of election timeouts without a transfer, the wait is short again.
+/// The number of election timeouts without a transfer after which the backoff is reset.
 const FORGET_TIMEOUTS: u64 = 3600;
 
-/// All times are in ticks.
+/// Decides when to transfer leadership to a voter with a higher priority.
 #[derive(Debug, Default)]
 pub(crate) struct PreferredLeader {
-    /// Since when each preferred voter has been fit without a break.
+    /// Since when each preferred voter has been continuously healthy, in ticks since the start.
     fit_since: BTreeMap<NodeId, u64>,
-    /// The number of recent transfers by this node, and the time of the last one.
+    /// The number of recent leadership transfers by this node, which determines the backoff.
     transfers: u32,
     transferred_at: u64,
 }
 
 impl PreferredLeader {
-    /// The voter that should take over now, if there is one. Call this regularly on every node.
+    /// Returns the voter to transfer leadership to now, if any. Call this regularly on every node.
     pub(crate) fn due_transfer(&mut self, is_paused: bool, local: &LocalNode) -> Option<NodeId> {
         let raft = local.raft()?;
         let now = local.ticks;
 
         let since = |node| (node, self.fit_since.get(&node).copied().unwrap_or(now));
         self.fit_since = raft.preferred_leaders().map(since).collect();
-        // An operator may have moved the leadership away for maintenance.
+        // Respect a pause: an operator may have moved leadership away for maintenance.
         if is_paused {
             return None;
         }
@@ -45,7 +46,11 @@ impl PreferredLeader {
         }
         let wait = local.timeouts(FIT_TIMEOUTS) << self.transfers.min(DOUBLINGS_MAX);
 
-        let priority = |node: &NodeId| raft.membership().member(*node).map(|it| it.priority);
+        let priority = |node: &NodeId| {
+            raft.membership()
+                .member(*node)
+                .map(|member| member.priority)
+        };
         let steady = self.fit_since.iter().filter(|(_, at)| now - **at >= wait);
         let to = steady.map(|(node, _)| *node).max_by_key(priority)?;
 

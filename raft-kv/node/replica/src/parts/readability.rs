@@ -1,30 +1,31 @@
-//! When a node shows its own state to clients, without asking the leader.
+//! Decides when a node serves stale reads, which use its own state without asking the leader.
 //!
-//! A node starts from its last snapshot, or from nothing. So it shows its state only when:
+//! A node starts from its last snapshot, or from nothing. So it serves stale reads only when:
 //!
 //! - it has caught up with a leader, once since its start; or
 //! - it reaches no leader, and has applied all that it knows as committed. Its disk has a commit
 //!   index from the last write to the log, so after a crash the state may lack the last changes.
 //!
-//! A removed node receives no more changes. It shows nothing until it is added again.
+//! A removed node receives no more changes. It serves no reads until it is added again.
 
 use raft_core::{Index, NodeId, Raft, RoleName};
 use raft_node_protocol::Readability;
 
 use super::LocalNode;
 
-/// For how many election timeouts a node waits for a leader, before it shows what it has. That is
-/// enough for an election, and for a removed node to learn of its removal.
+/// For how many election timeouts a node waits for a leader, before it serves stale reads anyway.
+/// That is enough for an election, and for a removed node to learn of its removal.
 const LEADER_TIMEOUTS: u32 = 2;
 
-/// What has happened since the start, as far as it matters for [`Readability`].
+/// Tracks whether the node has caught up since its start, which determines its [`Readability`].
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Progress {
-    /// The commit index of the first leader that this node has heard.
+    /// The commit index of the first leader that this node has heard from. The node must apply up
+    /// to this index to catch up.
     target: Option<Index>,
     has_caught_up: bool,
-    /// Whether the node has started without some of its entries. Then it may also have lost the
-    /// knowledge of which ones are committed.
+    /// Whether the node has lost entries to corruption before its start. It may then also have
+    /// forgotten which entries are committed.
     was_damaged: bool,
     is_removed: bool,
 }
@@ -37,7 +38,7 @@ impl Progress {
         }
     }
 
-    /// Whether the node shows its own state to clients.
+    /// Whether the node may serve reads from its own state, and if not, why.
     pub(crate) fn readability(&self, local: &LocalNode) -> Readability {
         if self.is_removed {
             return Readability::Removed;
@@ -61,12 +62,14 @@ impl Progress {
         }
     }
 
-    /// Whether the node has applied all that was committed when it first heard a leader.
+    /// Whether the node has applied all entries that were committed when it first heard from a
+    /// leader.
     pub(crate) fn has_caught_up(&self) -> bool {
         self.has_caught_up
     }
 
-    /// The node has learned of its removal, now or before its start. Its log may never show that.
+    /// Records that this node was removed, now or before its start. Its log may never show the
+    /// removal.
     pub(crate) fn note_removal(&mut self) {
         *self = Self {
             is_removed: true,
@@ -74,14 +77,15 @@ impl Progress {
         };
     }
 
-    /// The core has received a message with this commit index, or rejected it.
+    /// Takes the commit index in the first message from a leader as the catch-up target. Call this
+    /// after the core has accepted or rejected the message.
     pub(crate) fn note_leaders_commit(&mut self, from: NodeId, commit: Index, local: &LocalNode) {
         if self.target.is_none() && local.raft().and_then(Raft::leader) == Some(from) {
             self.target = Some(commit);
         }
     }
 
-    /// Notices that the node has caught up, or was added again.
+    /// Checks whether the node has caught up, or was added again after its removal.
     pub(crate) fn update(&mut self, local: &LocalNode) {
         if self.has_caught_up {
             return;

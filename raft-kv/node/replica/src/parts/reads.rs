@@ -1,9 +1,9 @@
-//! Takes the reads of clients. A read waits until the core confirms it, then until the index that
-//! it needs is applied.
+//! Handles client reads. A read waits until the core confirms it (ReadIndex), and then until the
+//! index that it needs is applied.
 //!
-//! A follower *lags* if it cannot answer a read within a few heartbeats. It may be disconnected,
-//! behind, or busy with a snapshot. It then refuses the reads that can go to the leader. It keeps
-//! asking the leader for an index, and takes reads again when it reaches one in time.
+//! A follower *lags* if it cannot serve a read within a few heartbeats. It may be disconnected,
+//! behind, or busy with a snapshot. It then rejects the reads that can go to the leader. It keeps
+//! asking the leader for a read index, and accepts reads again when it reaches one in time.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,36 +15,36 @@ use super::{LocalNode, Outbox};
 use crate::{Action, NotApplied};
 
 /// For how many heartbeat intervals a read waits on a follower, if it can go to the leader instead.
-/// It needs up to three round trips, and an interval is longer than one.
+/// A follower read needs up to three round trips, and an interval is longer than a round trip.
 const LAG_HEARTBEATS: u64 = 3;
 
-/// A question to the state machine.
+/// A client's request to read from the state machine.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ReadRequest<R> {
-    /// How recent the answer must be.
+    /// How recent the state must be that the read sees.
     pub freshness: Freshness,
-    /// Answer only after this index is applied here; 0 for no minimum.
+    /// The index that this node must have applied before it serves the read; 0 for no minimum.
     pub min_applied: Index,
-    /// Comes back with the result.
+    /// The caller's handle for the read, which is returned with the outcome.
     pub waiter: R,
 }
 
-/// Open reads. Each waiter is returned once.
+/// The pending client reads. The waiter of each read is returned exactly once.
 #[derive(Clone, Debug)]
 pub(crate) struct Reads<R> {
     now_ticks: u64,
-    /// Batches that the core has not confirmed yet.
+    /// The batches of reads that the core has not confirmed yet.
     confirming: BTreeMap<ReadId, Vec<ReadRequest<R>>>,
     confirming_len: usize,
-    /// The batches of a follower that show whether it lags, with their deadlines in ticks. Later
+    /// The deadlines, in ticks, of the batches by which a follower measures whether it lags. Later
     /// batches have later deadlines.
     timed: BTreeMap<ReadId, u64>,
-    /// Whether the last of them that has ended was late.
+    /// Whether this follower lags: the last timed batch that ended had missed its deadline.
     lags: bool,
-    /// Requests that wait for an index, with their deadline in ticks. The number distinguishes
-    /// those for the same index, and keeps their order.
+    /// The reads that wait for an index to be applied, with their deadlines in ticks. The key is
+    /// the index and a sequence number, which keeps reads for the same index in order.
     waiting: BTreeMap<(Index, u64), (u64, ReadRequest<R>)>,
-    /// The deadline of each, and its key in `waiting`.
+    /// The deadline of each read in `awaiting_apply`, followed by its key in that map.
     deadlines: BTreeSet<(u64, Index, u64)>,
     next_number: u64,
 }
@@ -85,7 +85,8 @@ impl<R> Reads<R> {
         }
     }
 
-    /// Lets the core confirm linearizable reads.
+    /// Asks the core to confirm a batch of linearizable reads. Rejects the reads that must go to
+    /// the leader, or exceed the limit.
     pub(crate) fn confirm(
         &mut self,
         mut linearizable: Vec<ReadRequest<R>>,
@@ -108,19 +109,22 @@ impl<R> Reads<R> {
             pass_on(&mut linearizable, out);
         }
 
-        let capacity = local.config.reads_max.checked_sub(self.len());
-        let capacity = capacity.expect("the open reads are within their limit");
+        let capacity = local
+            .config
+            .reads_max
+            .checked_sub(self.len())
+            .expect("the open reads are within their limit");
         let excess = linearizable.split_off(capacity.min(linearizable.len()));
         fail_reads(excess, &NotApplied::Busy, out);
 
-        // An empty batch finds out whether the lag has ended. One at a time is enough.
+        // An empty batch probes whether the follower still lags. One probe at a time is enough.
         let probes = is_timed && self.lags && self.timed.is_empty();
         if linearizable.is_empty() && !probes {
             return;
         }
 
         let heartbeat_ticks = u64::from(local.config.core.heartbeat_ticks);
-        // One read of the core covers the whole batch, because all requests arrived before it.
+        // One ReadIndex request covers the whole batch, because all its reads have already arrived.
         match local.core_mut().read() {
             Ok(id) => {
                 self.add_batch(id, linearizable);
@@ -139,7 +143,7 @@ impl<R> Reads<R> {
         }
     }
 
-    /// Answers the reads whose index is applied. The others wait for it.
+    /// Serves the reads whose minimum index is applied, and queues the others.
     pub(crate) fn admit(
         &mut self,
         requests: Vec<ReadRequest<R>>,
@@ -159,7 +163,7 @@ impl<R> Reads<R> {
         }
     }
 
-    /// The core has confirmed a batch.
+    /// Serves or queues the reads of a batch that the core has confirmed.
     pub(crate) fn on_confirmed(
         &mut self,
         id: ReadId,
@@ -174,13 +178,13 @@ impl<R> Reads<R> {
         self.admit(requests, local, out);
     }
 
-    /// The core could not confirm a batch.
+    /// Fails the reads of a batch that the core could not confirm.
     pub(crate) fn on_failed(&mut self, id: ReadId, out: &mut impl Outbox<Read = R>) {
         self.timed.remove(&id);
         fail_reads(self.take_batch(id), &NotApplied::Failed, out);
     }
 
-    /// Answers the reads that have waited for the entries that are applied now.
+    /// Serves the queued reads whose minimum index has now been applied.
     pub(crate) fn on_applied(&mut self, local: &LocalNode, out: &mut impl Outbox<Read = R>) {
         let ready = self.take_ready(local.applied);
         self.admit(ready, local, out);
@@ -193,15 +197,17 @@ impl<R> Reads<R> {
         assert!(before.is_none(), "the core used a read id twice");
     }
 
-    /// Removes a batch that the core has decided on.
+    /// Removes a batch from those that await confirmation, and returns its reads.
     fn take_batch(&mut self, id: ReadId) -> Vec<ReadRequest<R>> {
-        let requests = self.confirming.remove(&id);
-        let requests = requests.expect("the core decides on each batch once");
+        let requests = self
+            .confirming
+            .remove(&id)
+            .expect("the core decides on each batch once");
         self.confirming_len -= requests.len();
         requests
     }
 
-    /// Keeps a request until the index that it wants is applied, for at most `ticks`.
+    /// Queues a read until its minimum index is applied, for at most `ticks`.
     fn wait(&mut self, ticks: u32, request: ReadRequest<R>) {
         let index = request.min_applied;
         let deadline = self.now_ticks + u64::from(ticks);
@@ -211,9 +217,9 @@ impl<R> Reads<R> {
         self.deadlines.insert((deadline, index, number));
     }
 
-    /// Removes the requests that can be answered now that `applied` is applied.
+    /// Removes and returns the queued reads whose minimum index is at most `applied`.
     fn take_ready(&mut self, applied: Index) -> Vec<ReadRequest<R>> {
-        // The keys are sorted by index, so everything before this one is ready.
+        // The keys are sorted by index, so all reads before the split are ready.
         let later = self.waiting.split_off(&(applied.plus(1), 0));
         let ready = std::mem::replace(&mut self.waiting, later);
         ready
@@ -225,7 +231,8 @@ impl<R> Reads<R> {
             .collect()
     }
 
-    /// Fails the requests that have waited too long for an index that this node has not applied.
+    /// Advances the clock, and fails the reads that have waited too long for a confirmation on a
+    /// follower, or for their index to be applied.
     pub(crate) fn tick(&mut self, elapsed_ticks: u32, out: &mut impl Outbox<Read = R>) {
         self.now_ticks += u64::from(elapsed_ticks);
         self.pass_on_late_reads(out);
@@ -248,7 +255,7 @@ impl<R> Reads<R> {
             let (id, _) = first.remove_entry();
             self.lags = true;
 
-            // The other reads of the batch wait on.
+            // The reads that cannot go to the leader keep waiting.
             let mut requests = self.take_batch(id);
             pass_on(&mut requests, out);
             self.add_batch(id, requests);
@@ -264,7 +271,7 @@ impl<R> Reads<R> {
         u32::try_from(deadline.saturating_sub(self.now_ticks)).unwrap_or(u32::MAX)
     }
 
-    /// Fails all requests, because the node stops.
+    /// Fails all pending reads, because the node stops.
     pub(crate) fn stop(&mut self, out: &mut impl Outbox<Read = R>) {
         self.deadlines.clear();
         self.timed.clear();
@@ -279,7 +286,8 @@ impl<R> Reads<R> {
     }
 }
 
-/// Refuses the reads that can go to the leader instead.
+/// Rejects the reads that a lagging follower leaves to the leader, and removes them from
+/// `requests`.
 pub(crate) fn pass_on<R>(requests: &mut Vec<ReadRequest<R>>, out: &mut impl Outbox<Read = R>) {
     let passed = take(requests, Freshness::LinearizableUnlessLagging);
     if !passed.is_empty() {
@@ -338,7 +346,7 @@ mod tests {
         assert_eq!(summary(&mut out), ["3 ready"]);
 
         reads.tick(1, &mut out);
-        assert_eq!(summary(&mut out), ["2 Failed"]);
+        assert_eq!(summary(&mut out), ["2 Unconfirmed"]);
         assert_eq!(reads.len(), 0);
     }
 
@@ -363,7 +371,7 @@ mod tests {
         assert_eq!(summary(&mut out), ["2 ready"]);
     }
 
-    /// Lets the leader answer, and passes on what the follower's core has confirmed.
+    /// Lets the leader respond, and passes the follower's read confirmations to `reads`.
     fn settle(cluster: &mut Cluster, reads: &mut Reads<u32>, out: &mut Actions) {
         cluster.settle();
         for effect in std::mem::take(&mut cluster.effects) {
@@ -390,7 +398,7 @@ mod tests {
         reads.tick(1, &mut out);
         assert_eq!(summary(&mut out), ["1 NotNow"]);
 
-        // A late answer does not end the lag, so the next read does not wait.
+        // A late confirmation does not end the lag, so the next read is rejected at once.
         settle(&mut cluster, &mut reads, &mut out);
         reads.confirm(
             vec![unless_lagging(3)],

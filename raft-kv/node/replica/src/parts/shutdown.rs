@@ -1,5 +1,5 @@
-//! The shutdown of a node that was told to stop. Open requests are answered, and a leader transfers
-//! leadership, so that clients do not have to wait for an election timeout.
+//! Graceful shutdown. The node completes its pending requests, and a leader transfers leadership,
+//! so that clients do not have to wait for an election timeout.
 
 use std::time::Duration;
 
@@ -8,17 +8,19 @@ use raft_core::RoleName;
 use super::LocalNode;
 use crate::ticks::tick_times;
 
-/// How long open requests may still be answered.
+/// How long a shutdown waits for pending requests to complete.
 const GRACE: Duration = Duration::from_millis(300);
-/// How much longer a node waits for the snapshot of a new version. Part of the five seconds for
-/// a stop must remain for closing the log.
+/// The extra time that a shutdown waits for the snapshot after a version upgrade. A shutdown has
+/// five seconds in total, and some of that time must remain for closing the log.
 pub(crate) const SNAPSHOT_GRACE: Duration = Duration::from_secs(3);
 
+/// A graceful shutdown in progress.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Shutdown {
-    /// When the node stops, even if requests are open.
+    /// When the node stops, even if requests are still pending.
     pub(crate) deadline: Duration,
-    /// Whether the node led when it was told to stop, and has begun to transfer leadership.
+    /// Whether the node was the leader when the shutdown began, and has started a leadership
+    /// transfer.
     transfers: bool,
 }
 
@@ -28,7 +30,8 @@ impl Shutdown {
             core.persist_commit();
         }
 
-        // Otherwise, the others would first have to notice that their leader is gone.
+        // Transfer leadership, so that the followers need not first detect that their leader is
+        // gone.
         let leads = local.role() == RoleName::Leader;
         let transfers =
             leads && (local.raft_mut()).is_some_and(|core| core.transfer_leadership(None).is_ok());
@@ -45,7 +48,8 @@ impl Shutdown {
         }
     }
 
-    /// Whether the work is done and another node leads, or the time for that is over.
+    /// Whether the node may stop: its work and its leadership transfer are done, or the deadline
+    /// has passed.
     pub(crate) fn can_stop(&self, now: Duration, has_work: bool, local: &LocalNode) -> bool {
         let leads = self.transfers && local.role() == RoleName::Leader;
         (!has_work && !leads) || now >= self.deadline

@@ -1,4 +1,4 @@
-//! The snapshot files of a node, and which of them the log refers to.
+//! Tracks a node's snapshot files, and which of them the log refers to.
 
 use std::collections::BTreeMap;
 
@@ -14,22 +14,22 @@ use super::local_node::Phase;
 /// taken while another is received.
 const FILES_MAX: usize = 3;
 
-/// Limit on how many times less often than configured snapshots are taken.
+/// The largest factor by which the configured snapshot interval is stretched for a large state.
 const INTERVAL_FACTOR_MAX: u64 = 1 << 12;
 
-/// The snapshots of this node.
+/// The snapshot files that this node has taken or received.
 #[derive(Debug, Default)]
 pub(crate) struct Snapshots {
-    /// The files that the log refers to, or may soon refer to, by their last entries.
+    /// The snapshot files that the log refers to, or may soon refer to, by last included index.
     files: BTreeMap<Index, SnapshotFile>,
-    /// Snapshots that are durable, but that the log does not refer to yet, by their last entries.
+    /// The durable snapshots that the log does not refer to yet, by last included entry.
     unrecorded: BTreeMap<LogId, SnapshotMark>,
-    /// The last file that was received completely.
+    /// The last snapshot file that was received completely, with its head.
     received: Option<(SnapshotFile, SnapshotHead)>,
 }
 
 impl Snapshots {
-    /// `found` is the snapshot that the log refers to.
+    /// Starts with the snapshot file that the log refers to, if there is one.
     pub(crate) fn new(found: Option<SnapshotFile>) -> Self {
         let files = found.into_iter().map(|file| (file.last.index, file));
         Self {
@@ -38,40 +38,41 @@ impl Snapshots {
         }
     }
 
+    /// The snapshot file whose last included entry is `last`.
     pub(crate) fn file(&self, last: LogId) -> Option<SnapshotFile> {
         let file = self.files.get(&last.index).copied();
         file.filter(|file| file.last == last)
     }
 
-    /// Adds a file that the log may refer to.
+    /// Adds a snapshot file that the log may refer to, and forgets the oldest files.
     pub(crate) fn remember(&mut self, file: SnapshotFile) {
         self.files.insert(file.last.index, file);
-        // The last snapshot is sent until the log refers to the new one.
+        // Keep several files: followers get the previous snapshot until the log refers to this one.
         while self.files.len() > FILES_MAX {
             self.files.pop_first();
         }
     }
 
-    /// Whether this node has exactly this file.
+    /// Whether this node has a snapshot file with the same last entry, size and checksum.
     pub(crate) fn has(&self, file: SnapshotFile) -> bool {
         let received = self.received.as_ref().map(|(received, _)| *received);
         self.files.get(&file.last.index) == Some(&file) || received == Some(file)
     }
 
-    /// A snapshot is durable, but the log does not refer to it yet.
+    /// Keeps the mark of a durable snapshot until the log records that snapshot.
     pub(crate) fn add_mark(&mut self, last: LogId, mark: SnapshotMark) {
         self.unrecorded.insert(last, mark);
     }
 
-    /// The log is about to refer to the snapshot at `last`.
+    /// Removes and returns the mark of the snapshot at `last`, which the log is about to record.
     pub(crate) fn take_mark(&mut self, last: LogId) -> Option<SnapshotMark> {
         let mark = self.unrecorded.remove(&last);
-        // Older ones are no longer needed.
+        // The marks of older snapshots are no longer needed.
         self.unrecorded.retain(|other, _| other.index > last.index);
         mark
     }
 
-    /// A received snapshot is durable, and belongs to this cluster.
+    /// Records a received snapshot that is durable and belongs to this cluster.
     pub(crate) fn on_received(
         &mut self,
         file: SnapshotFile,
@@ -82,8 +83,8 @@ impl Snapshots {
         self.received = Some((file, head));
     }
 
-    /// Whether the core may receive a leader's request to install this snapshot: its file has
-    /// arrived, or the node has all its entries already.
+    /// Whether to pass a leader's `InstallSnapshot` to the core: the snapshot's file has arrived,
+    /// or this node has already committed all its entries.
     pub(crate) fn accepts(&mut self, snapshot: &Snapshot, local: &mut LocalNode) -> bool {
         let commit = local.raft().map(raft_core::Raft::commit);
         if commit.is_some_and(|commit| snapshot.last.index <= commit) {
@@ -95,17 +96,17 @@ impl Snapshots {
             return false;
         };
 
-        // The core commits a snapshot that it accepts. Those that it has rejected must not add up,
-        // or they would displace the files in use.
+        // Forget the files of snapshots that the core has rejected, or they would displace the
+        // files in use. The core commits every snapshot that it accepts.
         self.files
             .retain(|index, _| commit.is_some_and(|commit| *index <= commit));
         self.adopt(*file, head.initial_membership.clone(), local);
         true
     }
 
-    /// Prepares for a received snapshot that the log is about to refer to.
+    /// Registers a received snapshot file that the log is about to refer to.
     fn adopt(&mut self, file: SnapshotFile, initial_membership: Membership, local: &mut LocalNode) {
-        // A node that was added or damaged may not have the first membership.
+        // A node that was added later, or has a corrupt log, may lack the initial membership.
         let Phase::Formed(member) = &mut local.phase else {
             panic!("only a member receives snapshots");
         };
@@ -113,7 +114,8 @@ impl Snapshots {
         self.remember(file);
     }
 
-    /// Passes the received snapshot to the core. Returns whether it has replaced the log.
+    /// Passes a snapshot that log repair has fetched to the core. Returns whether the snapshot has
+    /// replaced the log.
     pub(crate) fn install_repaired(&mut self, local: &mut LocalNode) -> bool {
         let (file, head) = self.received.clone().expect("the snapshot has arrived");
 
@@ -125,15 +127,15 @@ impl Snapshots {
     }
 }
 
-/// Takes snapshots of a large state less often, so that at most about two bytes of snapshots are
-/// written for each byte of entries. `file` shows the size of the state.
+/// Stretches the snapshot interval for a large state, so that at most about two bytes of snapshots
+/// are written for each byte of entries. The size of `file` stands for the size of the state.
 pub(crate) fn set_interval_factor(file: SnapshotFile, factor_min: u64, local: &mut LocalNode) {
     let Some(policy) = &local.config.core.snapshots else {
         return;
     };
 
-    let factor = file.bytes / 2 / (policy.bytes_max as u64).max(1);
-    let factor = factor.max(factor_min).clamp(1, INTERVAL_FACTOR_MAX);
+    let size_factor = file.bytes / 2 / (policy.bytes_max as u64).max(1);
+    let factor = size_factor.max(factor_min).clamp(1, INTERVAL_FACTOR_MAX);
     if let Some(core) = local.raft_mut() {
         core.set_snapshot_interval_factor(u32::try_from(factor).expect("the factor is limited"));
     }

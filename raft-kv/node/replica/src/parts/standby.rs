@@ -1,5 +1,5 @@
-//! Replaces a dead voter by a standby, which is a learner with a flag, or by its own node with a new
-//! data directory.
+//! Automatically replaces a dead voter with a standby, which is a learner with a flag, or with the
+//! same node on a new data directory.
 //!
 //! The leader swaps their roles in one joint change. So the number of voters never falls, and the
 //! old voter is a standby when it returns. A minority replaces nobody, because it cannot commit.
@@ -9,7 +9,7 @@
 //! | condition | reason |
 //! | --- | --- |
 //! | The voter has been silent for *T*, for the leader and for a majority ([`pings`](super::pings)) | The leader's own link may be broken |
-//! | The other voters have answered and kept up for *T*/3. Of five or more, one need not | Many silent nodes mean a network problem |
+//! | The other voters have responded and kept up for *T*/3. Of five or more, one need not | Many silent nodes mean a network problem |
 //! | The standby has kept up for *T*/3, and a majority has reached it | A bad standby would make things worse |
 //! | The last replacement was 4 *T* ago | No chain of replacements |
 //! | There is no other change, no upgrade, and no pause | Maintenance is not a failure |
@@ -20,7 +20,7 @@
 //! conditions are the same, except that the nodes may run different releases. A rolling upgrade
 //! waits for that very node, so it would never end.
 //!
-//! The pause and the wait after a replacement are a [`Countdown`] in the membership. The leader
+//! The pause and the cooldown after a replacement are a [`Countdown`] in the membership. The leader
 //! records what is left of them after each *T*. So a new leader never shortens them, and extends
 //! them by at most *T*.
 
@@ -40,24 +40,27 @@ use crate::unstarted::{is_unstarted, rebinding, started_members};
 use crate::wire::{Countdown, MemberContext};
 use crate::{Notice, convert};
 
-/// The wait after a replacement, as a multiple of the time that a voter has to be silent.
+/// The cooldown after a replacement, as a multiple of the time that a voter has to be silent.
 const WAIT_FACTOR: u64 = 4;
 
-/// What a leader has observed in its term. All times are those of [`Pings`].
+/// The leader's observations in its term, from which it decides on replacements. All times use the
+/// clock of [`Pings`].
 #[derive(Debug, Default)]
 pub(crate) struct Standbys {
     term: Term,
     members: BTreeMap<MemberId, Fitness>,
-    /// The committed countdown, and since when this leader counts it.
+    /// The committed countdown, and the time in milliseconds at which this leader began to count
+    /// it.
     countdown: (Countdown, u64),
-    /// The last reason that was logged for each dead voter.
+    /// For each dead voter, the last logged reason why it is not replaced.
     logged: BTreeMap<MemberId, Discriminant<Obstacle>>,
 }
 
-/// Whether a voter or a standby answers and keeps up.
+/// Tracks whether a voter or a standby responds to pings and keeps up with the log.
 #[derive(Debug, Default)]
 struct Fitness {
-    /// The index that it has to reach next: the commit index when it reached the last one.
+    /// The index that the member must replicate next: the commit index when it reached its previous
+    /// target.
     goal: Index,
     reached_goal_at_ms: u64,
     fit_since_ms: Option<u64>,
@@ -68,15 +71,15 @@ struct Fitness {
 enum Obstacle {
     #[error("replacements are paused")]
     Paused,
-    #[error("another voter was replaced recently; the wait ends in {}", time_text(*.0))]
+    #[error("another voter was replaced recently; the wait ends in {}", format_duration(*.0))]
     RecentReplacement(u64),
-    #[error("it may return; the wait ends in {}", time_text(*.0))]
+    #[error("it may return; the wait ends in {}", format_duration(*.0))]
     TooEarly(u64),
     #[error("no majority of the voters confirms that it is dead; check the network")]
     NotConfirmed,
-    #[error("voter {0} must first answer and keep up for {time}", time = time_text(*.1))]
+    #[error("voter {0} must first answer and keep up for {time}", time = format_duration(*.1))]
     UnfitVoter(NodeId, u64),
-    #[error("a standby must first answer a majority and keep up for {}", time_text(*.0))]
+    #[error("a standby must first answer a majority and keep up for {}", format_duration(*.0))]
     NoFitStandby(u64),
     #[error("a membership change or a promotion is in progress")]
     Change,
@@ -84,30 +87,32 @@ enum Obstacle {
     Upgrade,
 }
 
-/// A change of the membership, and what to log if the core takes it.
+/// An automatic membership change, and the notice to log if the core accepts it.
 #[derive(Debug)]
 pub(crate) struct Change {
     pub(crate) steps: Vec<ChangeStep>,
     pub(crate) notice: Option<Notice>,
 }
 
-/// Everything else that the decisions depend on.
+/// The state of other components that decisions about replacements depend on.
 pub(crate) struct Situation<'a> {
     pub(crate) local: &'a LocalNode,
     pub(crate) status: &'a Status,
     pub(crate) pings: &'a Pings,
     pub(crate) upgrade: &'a Upgrade,
-    /// See [`Upgrade::is_raising`].
+    /// Whether a version upgrade may be in the log. See [`VersionUpgrade::is_upgrade_pending`].
     pub(crate) is_raising: bool,
 }
 
 impl Situation<'_> {
-    /// How long a voter has to be silent. A third of it must be enough to notice silence.
+    /// How long a voter must be silent before it is replaced. A third of this time must be enough
+    /// to detect silence.
     fn replace_after_ms(&self) -> u64 {
         millis(self.local.config.replace_after_ticks).max(3 * silent_after_ms(self.local))
     }
 
-    /// Like [`replace_after_ms`](Self::replace_after_ms), for a readmission. None if there are none.
+    /// How long a wiped voter must be silent before it is readmitted. `None` if readmission is
+    /// disabled.
     fn readmit_after_ms(&self) -> Option<u64> {
         let ticks = self.local.config.readmit_after_ticks?;
         Some(millis(ticks).max(3 * silent_after_ms(self.local)))
@@ -137,8 +142,9 @@ impl Situation<'_> {
 }
 
 impl Standbys {
-    /// On the leader, after the pings to `pinged`: the changes that are due, the most urgent first.
-    /// `wiped` are the members that came back with a new data directory.
+    /// Returns the automatic membership changes that are due, most urgent first. Call this on the
+    /// leader after pinging `pinged`. `wiped` lists the members that came back with a new data
+    /// directory.
     pub(crate) fn due_changes(
         &mut self,
         pinged: &[MemberId],
@@ -167,7 +173,7 @@ impl Standbys {
             self.term = status.term;
         }
 
-        // The wait begins when the replacement is complete.
+        // The cooldown begins when the replacement is complete.
         if is_settled(status) && self.countdown.0 != countdown(membership) {
             self.countdown = (countdown(membership), now_ms);
         }
@@ -182,7 +188,8 @@ impl Standbys {
                 ..Fitness::default()
             });
 
-            // Under load, a member never has the newest entries.
+            // Compare with an earlier commit index, because under load no member has the newest
+            // entries.
             if peer.match_index >= fitness.goal {
                 fitness.goal = status.commit;
                 fitness.reached_goal_at_ms = now_ms;
@@ -198,14 +205,17 @@ impl Standbys {
         }
     }
 
-    /// Whether a member has answered and kept up for a third of `after_ms`.
+    /// Whether `member` has responded and kept up with the log for a third of `after_ms`.
     fn is_fit(&self, member: MemberId, after_ms: u64, situation: &Situation<'_>) -> bool {
-        let since_ms = self.members.get(&member).and_then(|it| it.fit_since_ms);
+        let since_ms = self
+            .members
+            .get(&member)
+            .and_then(|fitness| fitness.fit_since_ms);
         let is_long = |since_ms| situation.pings.awake_ms - since_ms >= after_ms / 3;
         self.term == situation.local.term() && since_ms.is_some_and(is_long)
     }
 
-    /// What is left of the countdown, and for how long this leader has counted it.
+    /// The remaining countdown, and for how many milliseconds this leader has counted it down.
     fn time_left(&self, situation: &Situation<'_>) -> (Countdown, u64) {
         let status = situation.status;
         let recorded = countdown(&status.membership);
@@ -222,7 +232,8 @@ impl Standbys {
         (left, counted_ms)
     }
 
-    /// Checks the conditions for taking the vote from a silent voter, with `after_ms` as *T*.
+    /// Checks the conditions for replacing or readmitting a silent voter, with `after_ms` as the
+    /// required silence (*T* in the module's documentation).
     fn may_give_up(
         &self,
         silent: MemberId,
@@ -237,8 +248,10 @@ impl Standbys {
             return Err(Obstacle::Paused);
         }
 
-        let silent_ms = situation.pings.silent_ms(silent);
-        let silent_ms = silent_ms.expect("only a member that is pinged counts as silent");
+        let silent_ms = situation
+            .pings
+            .silent_ms(silent)
+            .expect("only a member that is pinged counts as silent");
         let early_ms = after_ms.saturating_sub(silent_ms);
         if left.wait_ms > early_ms {
             return Err(Obstacle::RecentReplacement(left.wait_ms));
@@ -247,10 +260,11 @@ impl Standbys {
             return Err(Obstacle::TooEarly(early_ms));
         }
 
-        let others = voters(membership).filter(|it| ![silent, situation.local.me()].contains(it));
+        let others =
+            voters(membership).filter(|voter| ![silent, situation.local.me()].contains(voter));
         let tolerated = usize::from(membership.voters().len() >= 5);
         if let Some(unfit) = others
-            .filter(|it| !self.is_fit(*it, after_ms, situation))
+            .filter(|voter| !self.is_fit(*voter, after_ms, situation))
             .nth(tolerated)
         {
             return Err(Obstacle::UnfitVoter(unfit.node, after_ms / 3));
@@ -269,9 +283,10 @@ impl Standbys {
             );
         }
 
-        // A node that has not started may never do so.
+        // Do not wait for the promotion of an unstarted node, because it may never start.
         let is_promoted = |node| {
-            membership.member(node).is_some_and(|it| it.promote) && !is_unstarted(membership, node)
+            membership.member(node).is_some_and(|member| member.promote)
+                && !is_unstarted(membership, node)
         };
         if !is_settled(status) || membership.learners().any(is_promoted) {
             return Err(Obstacle::Change);
@@ -289,8 +304,9 @@ impl Standbys {
         let after_ms = situation.replace_after_ms();
         self.may_give_up(silent, after_ms, situation)?;
 
-        // The cluster version cannot tell: it stays low for as long as a dead member is missing.
-        let mut answering = (membership.members()).filter(|(it, _)| situation.answers(*it));
+        // Detect a rolling upgrade from the releases. The cluster version cannot show one, because
+        // it stays low for as long as a dead member is missing.
+        let mut answering = (membership.members()).filter(|(member, _)| situation.answers(*member));
         if answering.any(|(member, _)| situation.upgrade.runs_other_release(member)) {
             return Err(Obstacle::Upgrade);
         }
@@ -344,7 +360,7 @@ impl Standbys {
             return;
         }
 
-        // Compare only the kind: the text may contain a time that changes with every check.
+        // Compare only the variant: the text may contain a time that changes with every check.
         let kind = discriminant(obstacle);
         if self.logged.insert(voter, kind) != Some(kind) {
             let why = obstacle.to_string();
@@ -352,9 +368,9 @@ impl Standbys {
         }
     }
 
-    /// Lets a standby that has lost its disk join again, and with readmissions any learner. Unlike a
-    /// voter, it has promised nothing that it could forget. The old member must be dead, or two
-    /// nodes with one id would take turns.
+    /// Returns the change that readmits a standby that has lost its disk, or any such learner if
+    /// readmission is enabled. Unlike a voter, a learner has promised nothing that it could forget.
+    /// The old member must be dead, or two nodes with one id would keep replacing each other.
     fn readmit_learner(&self, wiped: &[MemberId], situation: &Situation<'_>) -> Option<Change> {
         let membership = &situation.status.membership;
         if self.time_left(situation).0.pause_ms > 0 {
@@ -387,7 +403,8 @@ impl Standbys {
         })
     }
 
-    /// Records what is left of the countdown, regularly and when one of its times ends.
+    /// Returns the change that stores the remaining countdown in the membership, if it is due:
+    /// regularly, and when the pause or the cooldown ends.
     fn record_countdown(&self, situation: &Situation<'_>) -> Option<Change> {
         let status = situation.status;
         let recorded = countdown(&status.membership);
@@ -406,9 +423,9 @@ impl Standbys {
         Some(Change { steps, notice })
     }
 
-    /// On the leader: a line for a pause, one for each silent voter that says why it is not
-    /// replaced yet, and one for each silent standby. Without standbys, silent voters are not
-    /// named.
+    /// The leader's status messages about replacements: one for a pause, one for each silent voter
+    /// that says why it is not replaced yet, and one for each silent standby. Without standbys,
+    /// silent voters are not named.
     pub(crate) fn replacement_notes(&self, situation: &Situation<'_>) -> Vec<Problem> {
         let status = situation.status;
         if status.role != RoleName::Leader {
@@ -417,14 +434,14 @@ impl Standbys {
 
         let (left, _) = self.time_left(situation);
         let pause = (left.pause_ms > 0).then(|| {
-            let time = time_text(left.pause_ms);
+            let time = format_duration(left.pause_ms);
             ProblemKind::ReplacementsPaused
                 .with_text(format!("replacements are paused for another {time}"))
         });
 
         let has_standby = standbys(&status.membership).next().is_some();
         let silent =
-            voters(&status.membership).filter(|it| has_standby && situation.is_silent(*it));
+            voters(&status.membership).filter(|voter| has_standby && situation.is_silent(*voter));
         let notes = silent.map(
             |voter| match (voter.node, self.successor(voter, situation)) {
                 (node, Ok(standby)) => {
@@ -435,10 +452,10 @@ impl Standbys {
         );
 
         let silent = standbys(&status.membership).filter(|standby| situation.is_silent(*standby));
-        let useless = silent.map(|it| {
+        let useless = silent.map(|standby| {
             format!(
                 "node {} is a standby, and can replace no voter until it answers",
-                it.node
+                standby.node
             )
         });
 
@@ -446,7 +463,8 @@ impl Standbys {
         pause.into_iter().chain(others).collect()
     }
 
-    /// On the leader: the number of standbys that could replace a voter now.
+    /// The number of standbys that could replace a voter now. `None` unless this node is the
+    /// leader.
     pub(crate) fn ready_standbys(&self, situation: &Situation<'_>) -> Option<usize> {
         let status = situation.status;
         if status.role != RoleName::Leader {
@@ -454,11 +472,13 @@ impl Standbys {
         }
 
         let after_ms = situation.replace_after_ms();
-        let ready = standbys(&status.membership).filter(|it| self.is_fit(*it, after_ms, situation));
+        let ready = standbys(&status.membership)
+            .filter(|standby| self.is_fit(*standby, after_ms, situation));
         Some(ready.count())
     }
 }
 
+/// Builds the joint change that promotes `standby` to a voter, and makes `voter` a standby.
 fn swap(voter: MemberId, standby: MemberId, situation: &Situation<'_>) -> Change {
     let status = situation.status;
     let wait_ms = WAIT_FACTOR * situation.replace_after_ms();
@@ -475,12 +495,13 @@ fn swap(voter: MemberId, standby: MemberId, situation: &Situation<'_>) -> Change
     Change { steps, notice }
 }
 
-/// Replaces a voter by its node with a new data directory, which gets a vote when it has caught up.
+/// Builds the change that replaces a voter with the same node on a new data directory. The new
+/// member is promoted when it has caught up.
 fn readmission(old: MemberId, new: MemberId, after_ms: u64, status: &Status) -> Change {
     let priority = status
         .membership
         .member(old.node)
-        .map_or(0, |it| it.priority);
+        .map_or(0, |member| member.priority);
     let mut steps = vec![ChangeStep::Remove(old)];
     for (member, context) in with_countdown(status, 0, after_ms * WAIT_FACTOR) {
         steps.push(if member == old {
@@ -500,7 +521,7 @@ fn readmission(old: MemberId, new: MemberId, after_ms: u64, status: &Status) -> 
 }
 
 /// The members that this node pings, if it is a voter: the other voters and the standbys, or all
-/// members if it readmits members.
+/// members if readmission is enabled.
 pub(crate) fn to_ping(local: &LocalNode, status: &Status) -> Vec<MemberId> {
     let me = local.me();
     let membership = &status.membership;
@@ -509,7 +530,9 @@ pub(crate) fn to_ping(local: &LocalNode, status: &Status) -> Vec<MemberId> {
         return Vec::new();
     }
     if local.config.readmit_after_ticks.is_some() {
-        return started_members(membership).filter(|it| *it != me).collect();
+        return started_members(membership)
+            .filter(|member| *member != me)
+            .collect();
     }
 
     let other_voters = voters(membership).filter(|voter| *voter != me);
@@ -519,18 +542,20 @@ pub(crate) fn to_ping(local: &LocalNode, status: &Status) -> Vec<MemberId> {
 /// The standbys of a membership.
 pub fn standbys(membership: &Membership) -> impl Iterator<Item = MemberId> {
     let standbys = membership.members().filter(|(id, context)| {
-        let is_learner = membership.member(id.node).is_some_and(|it| !it.promote);
+        let is_learner = membership
+            .member(id.node)
+            .is_some_and(|member| !member.promote);
         is_learner && !membership.is_voter(*id) && convert::context(context).standby
     });
     standbys.map(|(id, _)| id)
 }
 
-/// Whether an operator has paused the automatic changes.
+/// Whether an operator has paused automatic membership changes.
 pub(crate) fn is_paused(membership: &Membership) -> bool {
     countdown(membership).pause_ms > 0
 }
 
-/// The steps that pause replacements for a time. With 0, they end a pause.
+/// The membership change steps that pause replacements for `pause_ms`, or end a pause if it is 0.
 pub fn pause_replacements(status: &Status, pause_ms: u64) -> Vec<ChangeStep> {
     match countdown(&status.membership) {
         recorded if recorded.pause_ms == 0 && pause_ms == 0 => Vec::new(),
@@ -550,7 +575,8 @@ fn set_countdown(status: &Status, pause_ms: u64, wait_ms: u64) -> Vec<ChangeStep
     steps.collect()
 }
 
-/// The contexts of all members, with a new countdown. Each has it, because any may be removed.
+/// The contexts of all members, with a new countdown. Every member stores the countdown, because
+/// any member may be removed.
 fn with_countdown(
     status: &Status,
     pause_ms: u64,
@@ -580,8 +606,8 @@ fn majority(membership: &Membership) -> usize {
     membership.voters().len() / 2 + 1
 }
 
-/// A time for operators, rounded up.
-fn time_text(time_ms: u64) -> String {
+/// Formats a duration for operators, rounded up to seconds or minutes.
+fn format_duration(time_ms: u64) -> String {
     match (time_ms.div_ceil(1000), time_ms.div_ceil(60_000)) {
         (seconds @ ..120, _) => format!("{seconds} s"),
         (_, minutes @ ..120) => format!("{minutes} min"),
@@ -599,7 +625,7 @@ mod tests {
     use crate::parts::testing::{Actions, Cluster, TIMEOUT, member, notices};
     use crate::wire::PingMessage;
 
-    /// A leader, with the voters 1 to 3 and the standby 4. Node 3 is dead.
+    /// A test leader whose cluster has the voters 1 to 3 and the standby 4. Node 3 is dead.
     struct Leader {
         local: LocalNode,
         status: Status,
@@ -638,8 +664,8 @@ mod tests {
             }
         }
 
-        /// Runs for these election timeouts, or until a change is due. With `is_confirmed`, node 2
-        /// misses node 3 too.
+        /// Runs for `timeouts` election timeouts, or until a change is due. With `is_confirmed`,
+        /// node 2 also reports node 3 as silent.
         fn run(&mut self, timeouts: u32, is_confirmed: bool) -> Option<Notice> {
             let upgrade = Upgrade::new(Release::default());
             let pinged = to_ping(&self.local, &self.status);
@@ -722,7 +748,7 @@ mod tests {
         let peers = &mut leader.status.peers;
         peers
             .iter_mut()
-            .find(|it| it.member == member(4))
+            .find(|peer| peer.member == member(4))
             .unwrap()
             .match_index = Index::ZERO;
 

@@ -1,4 +1,4 @@
-//! Which nodes this one listens to.
+//! Filters peer messages: decides which nodes this node listens to, and ignores the other nodes.
 //!
 //! A certificate proves which node sends a message, but not that it is a member. A removed node
 //! still has its certificate, and its messages must change nothing. But a node that was away may
@@ -6,7 +6,7 @@
 //! listens to:
 //!
 //! - its leader, the members in its log, and those that one of them has announced
-//!   (`announcer.rs`)
+//!   (`membership_announcer.rs`)
 //! - every node, after it was removed itself: it waits to be added again, like a node that joins
 //! - every node, after some time without a leader. All members that it knows may be gone, and a
 //!   node that it knows as removed may have been added again. So no node is ignored for good, and
@@ -15,17 +15,17 @@
 //! A leader that was removed leads until it has transferred its leadership. Until then, the others
 //! do not learn that its removal is committed, so they still listen to it.
 //!
-//! This is all that an ignored node can cause:
+//! An ignored node can cause only these effects:
 //!
 //! | it sends | effect |
 //! |---|---|
-//! | `PreVoteRequest`, `VoteRequest` | an answer that promises nothing, and says if it was removed |
+//! | `PreVoteRequest`, `VoteRequest` | a response that promises nothing, and says if it was removed |
 //! | the requests of a leader | a sole voter stops if they prove a fork, unless it has removed the sender |
 //! | all other messages of the core | none |
 //! | messages about snapshot files | none |
-//! | `BootstrapMessage::Hello` | an answer with the addresses of the members |
+//! | `BootstrapMessage::Hello` | a response with the addresses of the members |
 //! | `BootstrapMessage::Formed` | none |
-//! | a handshake as a node | members connect to its former address for a while, for the answers |
+//! | a handshake as a node | members connect to its former address for a while, to respond |
 //! | a handshake as a client, or HTTP | the same as without a certificate (`security.rs`) |
 
 use raft_core::{Envelope, MemberId, Message, NodeId, Raft};
@@ -36,11 +36,11 @@ use super::local_node::Phase;
 use crate::bootstrap::Formed;
 use crate::convert;
 
-/// After this number of election timeouts without a leader, a node listens to all nodes. Members
-/// that know the leader would have announced it by then.
+/// The number of election timeouts without a leader after which a node listens to all nodes.
+/// Members that know the leader would have announced it by then.
 const LEADERLESS_TIMEOUTS: u32 = 5;
 
-/// Whether the messages of a node count.
+/// Whether this node accepts messages from `node`.
 pub(crate) fn listens_to(node: NodeId, addresses: &Addresses, local: &LocalNode) -> bool {
     let Some(raft) = local.raft() else {
         return true;
@@ -51,7 +51,7 @@ pub(crate) fn listens_to(node: NodeId, addresses: &Addresses, local: &LocalNode)
         return true;
     }
 
-    // After damage, the log may be empty, or may end before the removal.
+    // After corruption, the log may be empty, or may end before the removal.
     let learned = addresses.learned();
     let is_announced = learned.addresses.contains_key(&node);
     if let Some(removal) = local.lost_removal(node) {
@@ -71,14 +71,15 @@ pub(crate) fn listens_to(node: NodeId, addresses: &Addresses, local: &LocalNode)
     is_announced && (!was_removed || learned.at > status.membership_at)
 }
 
-/// Whether to take addresses from a process that this node has not verified, and that may be a
-/// copy. Without that, a node could never find members that were added while it was offline.
+/// Whether to accept announced addresses from an unverified process, which may run on a copy of a
+/// member's data. Otherwise, a node could never find members that were added while it was offline.
 pub(crate) fn accepts_unverified_announcement(
     from: MemberId,
     announced: &Formed,
     local: &LocalNode,
 ) -> bool {
-    // A forgotten copy must not end the bootstrap of a cluster that reuses the original addresses.
+    // A forgotten copy of a node must not end the bootstrap of a cluster that reuses the original
+    // addresses.
     if let Phase::Forming(bootstrap) = &local.phase
         && bootstrap.initial_members().contains_key(&from.node)
     {
@@ -91,7 +92,7 @@ pub(crate) fn accepts_unverified_announcement(
         _ => return local.raft().and_then(Raft::leader).is_none(),
     };
 
-    // Copies that have formed a cluster of their own announce their new addresses.
+    // Copies of nodes that have formed their own cluster announce known members at new addresses.
     let moves_known_member = known.members().any(|(member, context)| {
         announced.current.members().any(|(other, other_context)| {
             other == member && convert::address(other_context) != convert::address(context)
@@ -100,8 +101,8 @@ pub(crate) fn accepts_unverified_announcement(
     local.is_leaderless_for(LEADERLESS_TIMEOUTS) && !known.contains(from) && !moves_known_member
 }
 
-/// Whether to pass a message to the core. Only the question for a vote of a node that may not
-/// know that it was removed is changed and passed on.
+/// Returns whether to pass a Raft message to the core. From an ignored node, which may not know
+/// that it was removed, only `PreVote` passes, and a `RequestVote` is rewritten into one.
 pub(crate) fn screen(envelope: &mut Envelope, addresses: &Addresses, local: &LocalNode) -> bool {
     if listens_to(envelope.from.member.node, addresses, local) {
         return true;
@@ -109,7 +110,7 @@ pub(crate) fn screen(envelope: &mut Envelope, addresses: &Addresses, local: &Loc
 
     match envelope.message {
         Message::PreVoteRequest { .. } => true,
-        // A pre-vote changes nothing here, and the answer is the same.
+        // A pre-vote changes no state on this node, and gets the same response.
         Message::VoteRequest { id, last, .. } => {
             envelope.message = Message::PreVoteRequest { id, last };
             true

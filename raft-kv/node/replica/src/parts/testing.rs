@@ -1,4 +1,4 @@
-//! What the tests of the parts need: cores that talk to each other, and an outbox.
+//! Helpers for the unit tests of the components: an in-memory cluster of Raft cores, and an outbox.
 
 use std::collections::VecDeque;
 use std::io;
@@ -21,7 +21,7 @@ pub(crate) const TIMEOUT: u32 = 100;
 /// An outbox whose waiters are numbers.
 pub(crate) type Actions = VecDeque<Action<MemoryBackend<Probe>, u32, u32>>;
 
-/// A state machine without a state, which records the time that it gets.
+/// A stateless state machine that records the arguments of each call to `tick`.
 #[derive(Debug, Default)]
 pub(crate) struct Probe {
     pub(crate) ticks: Vec<(Option<Term>, u32)>,
@@ -69,7 +69,7 @@ pub(crate) fn member(node: u64) -> MemberId {
     }
 }
 
-/// These voters. The address of node 1 is "n1".
+/// A membership with `nodes` as its voters. The address of node 1 is "n1".
 pub(crate) fn voters(nodes: &[u64]) -> Membership {
     let members = nodes
         .iter()
@@ -85,14 +85,15 @@ pub(crate) fn file(index: u64) -> SnapshotFile {
     }
 }
 
-/// One of the voters 1 to 3 of a new cluster, which has not heard of the others.
+/// Creates one of the voters 1 to 3 of a new cluster. It has received no messages yet.
 pub(crate) fn node(node: u64) -> LocalNode {
     with_core(node, |config, identity| {
         Raft::bootstrap(config, identity, voters(&[1, 2, 3])).unwrap()
     })
 }
 
-/// Node 1 of three, which has lost all entries but the first, up to `claim`.
+/// Creates node 1 of three after corruption: its log ended at `claim`, but only the first entry is
+/// left.
 pub(crate) fn damaged_node(claim: LogId) -> LocalNode {
     let first = node(1).status().unwrap().membership_at;
     with_core(1, |config, identity| {
@@ -144,12 +145,12 @@ pub(crate) fn pass_time(local: &mut LocalNode, ticks: u32) {
     }
 }
 
-/// Three nodes whose messages, writes and state machines take no time. Node 1 leads.
+/// A cluster of three nodes whose messages, writes and state machines take no time. Node 1 leads.
 pub(crate) struct Cluster {
     pub(crate) nodes: [LocalNode; 3],
-    /// The effects that are not about messages, the log or applying.
+    /// The collected effects of the cores, except for sending, persisting and applying.
     pub(crate) effects: Vec<Effect>,
-    /// A node that receives nothing.
+    /// A node to which all messages are dropped.
     pub(crate) dead: Option<NodeId>,
 }
 
@@ -161,7 +162,7 @@ impl Cluster {
             dead: None,
         };
 
-        // Only node 1 gets the time to start an election.
+        // Only the clock of node 1 advances, so only node 1 starts an election.
         for _ in 0..3 * TIMEOUT {
             pass_time(cluster.leader(), 1);
             cluster.settle();
@@ -178,7 +179,7 @@ impl Cluster {
         &mut self.nodes[1]
     }
 
-    /// Passes the time on the leader.
+    /// Advances the leader's clock by `ticks`, and carries out all effects after each tick.
     pub(crate) fn run(&mut self, ticks: u32) {
         for _ in 0..ticks {
             pass_time(self.leader(), 1);
@@ -194,14 +195,14 @@ impl Cluster {
         self.run(TIMEOUT / 2);
     }
 
-    /// Carries out effects until there are none.
+    /// Carries out the effects of all cores until none are left.
     pub(crate) fn settle(&mut self) {
         while let Some((at, effect)) = self.next_effect() {
             let local = &mut self.nodes[at];
             match effect {
                 Effect::Send(envelope) if Some(envelope.to.node) == self.dead => {}
                 Effect::Send(envelope) => {
-                    let to = self.nodes.iter_mut().find(|it| it.me() == envelope.to);
+                    let to = self.nodes.iter_mut().find(|node| node.me() == envelope.to);
                     if let Some(core) = to.and_then(LocalNode::raft_mut) {
                         let _ = core.receive(envelope);
                     }
@@ -242,7 +243,7 @@ pub(crate) fn notices(out: &mut Actions) -> Vec<Notice> {
     notices.collect()
 }
 
-/// Empties an outbox, and returns a few words for each action.
+/// Empties an outbox, and returns a short description of each action.
 pub(crate) fn summary(out: &mut Actions) -> Vec<String> {
     let summarize = |action| match action {
         Action::Send { to, .. } => format!("send to {}", to.0),

@@ -1,5 +1,6 @@
-//! What the state machine has still to do. A round of the node loop does only a part of it if that
-//! takes long, as after a restart. So heartbeats and other events do not wait.
+//! The queue of entries to apply and snapshots to take. Each round of the node loop works on the
+//! queue for a limited time, so that a long queue, as after a restart, delays no heartbeats or
+//! other events.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -8,7 +9,7 @@ use raft_core::{Entries, LogId, Snapshot};
 
 use super::LocalNode;
 
-/// How long a round applies entries, though always at least one.
+/// The time budget for applying entries in one round. A round always applies at least one entry.
 const APPLY_TIME: Duration = Duration::from_millis(5);
 
 /// A task for the state machine.
@@ -19,12 +20,12 @@ pub(crate) enum Task {
     TakeSnapshot(Snapshot),
 }
 
-/// The tasks that the core has handed out and that are not done, in order. The core limits their
-/// size.
+/// The state machine's pending tasks, in the order in which the core issued them. The core limits
+/// their size.
 #[derive(Debug, Default)]
 pub(crate) struct Unapplied {
     tasks: VecDeque<Task>,
-    /// When this round stops applying entries. None until it applies the first.
+    /// When this round stops applying entries. `None` until the round has begun its first task.
     until: Option<Duration>,
 }
 
@@ -37,7 +38,7 @@ impl Unapplied {
         self.tasks.is_empty()
     }
 
-    /// The entries of all tasks, in order.
+    /// The queued entries, in log order.
     pub(crate) fn entries(&self) -> impl Iterator<Item = &Entries> {
         self.tasks.iter().filter_map(|task| match task {
             Task::Apply(entries) => Some(entries),
@@ -45,10 +46,10 @@ impl Unapplied {
         })
     }
 
-    /// Removes the next task, and returns it with the end of the time for it. None if this round
-    /// has no more time.
+    /// Removes the next task, and returns it with the round's deadline. Returns `None` if the queue
+    /// is empty or the deadline has passed.
     pub(crate) fn next(&mut self, now: Duration) -> Option<(Task, Duration)> {
-        // All tasks of a round share this time. Otherwise, heartbeats would be late.
+        // All tasks of a round share one deadline. Otherwise, heartbeats would be late.
         let until = *self.until.get_or_insert(now + APPLY_TIME);
         if now >= until {
             return None;
@@ -56,7 +57,7 @@ impl Unapplied {
         Some((self.tasks.pop_front()?, until))
     }
 
-    /// Takes back the entries of a task that were not applied. They come next.
+    /// Returns the unapplied entries of a task to the front of the queue.
     pub(crate) fn put_back(&mut self, rest: Entries) {
         if !rest.is_empty() {
             self.tasks.push_front(Task::Apply(rest));
@@ -80,13 +81,13 @@ impl Unapplied {
         }
     }
 
-    /// The next round has time again.
+    /// Resets the time budget for the next round.
     pub(crate) fn end_round(&mut self) {
         self.until = None;
     }
 
-    /// Removes all tasks, because a snapshot replaces the state. Returns the snapshots that will
-    /// not be taken.
+    /// Removes all tasks, because a snapshot replaces the state. Returns the last entry of each
+    /// snapshot that will not be taken.
     pub(crate) fn clear(&mut self) -> impl Iterator<Item = LogId> + use<> {
         let tasks = std::mem::take(&mut self.tasks).into_iter();
         tasks.filter_map(|task| match task {

@@ -1,20 +1,21 @@
-//! Raises the cluster version. The leader does that once every member supports the next one. The
-//! version never falls.
+//! Upgrades the cluster version. The leader proposes the upgrade once every member supports the
+//! next version. The version never decreases.
 //!
 //! A leader proposes the next version only if the membership is committed and not joint, and every
 //! member supports the version. It must have heard that from the member's newest boot, and the
-//! member must have answered lately. A node that does not support the version in force cannot be
-//! added, and no node can be added while the version may be about to rise. So only one case is
-//! left: a member that is restarted with an older release at that moment. It stops before the entry
-//! (see [`raft_node_machine::StateMachine::apply`]).
+//! member must have responded recently. A node that does not support the active version cannot be
+//! added, and no node can be added while an upgrade may be pending. So only one case is left: a
+//! member that is restarted with an older release at that moment. It stops before the entry (see
+//! [`raft_node_machine::StateMachine::apply`]).
 //!
-//! An earlier leader may have appended such an entry too. It then comes before this leader's no-op,
-//! or is truncated (paper §5.3). So once an entry of its own term is applied, a leader knows all of
+//! An earlier leader may have appended an upgrade entry too. That entry then comes before this
+//! leader's no-op, or is truncated (paper §5.3). So once an entry of its own term is applied, a
+//! leader knows all upgrade entries.
+//!
+//! The cluster version and the toolkit version follow the same rules. One entry upgrades one of
 //! them.
 //!
-//! The cluster version and the toolkit version follow the same rules. An entry raises one of them.
-//!
-//! Each node compacts its log when the cluster version has risen. So the next release of an
+//! Each node compacts its log after an upgrade of the cluster version. So the next release of an
 //! application needs to read only the state and the commands of this one. A leader first lets its
 //! followers receive the entries, because each of them would need the whole snapshot otherwise. A
 //! new toolkit version needs no compaction, because the toolkit reads all of its earlier formats.
@@ -34,25 +35,27 @@ use super::{LocalNode, Outbox};
 use crate::unstarted::{UNSTARTED, started_members};
 use crate::{Backend, NotApplied, Notice};
 
-/// The number of nodes whose release is remembered: all possible members, and some others.
+/// The maximum number of nodes whose release is remembered: all possible members, and some others.
 const HEARD_MAX: usize = 2 * Membership::MEMBERS_MAX;
 /// How long a leader keeps the entries of an older version for followers, in election timeouts.
 const CATCH_UP_TIMEOUTS: u64 = 30;
 
-/// The releases of the nodes, and the next version. `in_force` are the versions of the state.
+/// Tracks which release each node runs, and drives version upgrades. The methods' parameter
+/// `active` holds the versions of the applied state.
 #[derive(Clone, Debug)]
 pub(crate) struct Upgrade {
     /// The release of this node.
     own: Release,
-    /// The releases of the others, as of the newest boot that was heard of.
+    /// The release of each peer, as of its newest known boot.
     heard: BTreeMap<MemberId, (Boot, Release)>,
-    /// The proposal of this node that raises the version, and the new version. None once it is
-    /// applied or lost.
+    /// This node's pending upgrade proposal, and the versions that it sets. `None` once the
+    /// proposal is applied or its outcome is unknown.
     raising: Option<(ProposalId, FormatVersions)>,
     look_in_ticks: u32,
-    /// The applied index when this process last saw the version rise.
+    /// The applied index when this process last saw an upgrade of the cluster version.
     raised_at: Index,
-    /// While the entries up to there are kept for followers: when that ends at the latest.
+    /// The deadline for compacting the entries of the old version, while they are kept for
+    /// followers.
     compact_by_ticks: Option<u64>,
     has_deferred_snapshot: bool,
 }
@@ -74,12 +77,13 @@ impl Upgrade {
         self.look_in_ticks = self.look_in_ticks.saturating_sub(elapsed_ticks);
     }
 
-    /// Whether this is the proposal that raises the version.
+    /// Whether `id` is this node's pending upgrade proposal.
     pub(crate) fn is_raise(&self, id: ProposalId) -> bool {
         self.raising.is_some_and(|(raising, _)| raising == id)
     }
 
-    /// The proposal is decided. If it is committed, the version rises when it is applied.
+    /// Handles the outcome of the upgrade proposal. A committed upgrade stays pending until it is
+    /// applied.
     pub(crate) fn decided(&mut self, outcome: Outcome) {
         if outcome == Outcome::Unknown {
             self.raising = None;
@@ -91,8 +95,8 @@ impl Upgrade {
         &self.own
     }
 
-    /// Records the release of another node. Call it before passing anything else that the node has
-    /// said since this boot.
+    /// Records the release that a peer runs. Call this before passing any other message from the
+    /// same boot of that peer.
     pub(crate) fn hear_release(
         &mut self,
         from: MemberId,
@@ -101,7 +105,8 @@ impl Upgrade {
         local: &LocalNode,
     ) {
         let heard = &mut self.heard;
-        // A forged boot number would hide what the node says after its real boots.
+        // Ignore old and impossible boot numbers. A forged one would hide the releases of real
+        // boots.
         if boot > Boot::MAX || heard.get(&from).is_some_and(|(newest, _)| *newest > boot) {
             return;
         }
@@ -119,8 +124,8 @@ impl Upgrade {
         }
     }
 
-    /// This boot of a node has connected, so no later one runs. The node may have been rolled back,
-    /// together with its binary.
+    /// Records that `boot` is the current boot of a connected peer, even if a later one was seen.
+    /// The peer may have been rolled back, together with its binary.
     pub(crate) fn on_connected(&mut self, from: MemberId, boot: Boot) {
         if let Some((newest, _)) = self.heard.get_mut(&from) {
             *newest = boot.min(*newest);
@@ -133,14 +138,14 @@ impl Upgrade {
         heard.is_some_and(|(_, release)| *release != self.own)
     }
 
-    /// Whether the log may contain an entry that raises the version and is not applied yet. Only
-    /// for a leader. An earlier leader may have raised it beyond what this release supports.
+    /// Whether the leader's log may contain an upgrade entry that is not applied yet. An earlier
+    /// leader may have proposed a version beyond what this release supports.
     pub(crate) fn is_raising(&self, local: &LocalNode) -> bool {
         self.raising.is_some() || local.applied_term != local.term()
     }
 
-    /// Why a version in force is lower than this node supports, in words. None if it is not, or if
-    /// this node does not lead.
+    /// Describes why an active version is lower than this node supports. `None` if no version is
+    /// lower, or if this node is not the leader.
     pub(crate) fn holds_version_back(
         &self,
         in_force: FormatVersions,
@@ -152,7 +157,7 @@ impl Upgrade {
             return None;
         }
 
-        // First, because all members support the version then.
+        // Check for a pending upgrade first, because all members support its version.
         if let Some((_, next)) = self.raising
             && let Some(VersionGap { name, wanted, .. }) = in_force.gap_to(next)
         {
@@ -162,7 +167,7 @@ impl Upgrade {
             return Some("a membership change is in progress".into());
         }
 
-        let holds = started_members(&status.membership).filter_map(|member| {
+        let per_member = started_members(&status.membership).filter_map(|member| {
             let node = member.node;
             match (
                 self.supported_version(&status, member, local),
@@ -180,7 +185,7 @@ impl Upgrade {
             }
         });
 
-        let holds: Vec<String> = holds.collect();
+        let holds: Vec<String> = per_member.collect();
         Some(if holds.is_empty() {
             "the upgrade is about to start".into()
         } else {
@@ -188,7 +193,7 @@ impl Upgrade {
         })
     }
 
-    /// Ticks until a leader checks again whether the version can rise.
+    /// The ticks until a leader checks again whether it can upgrade the version.
     pub(crate) fn ticks_until_upgrade(&self, in_force: FormatVersions, local: &LocalNode) -> u32 {
         let waits = local.role() == RoleName::Leader
             && self.raising.is_none()
@@ -224,12 +229,13 @@ impl Upgrade {
         };
 
         if let Ok(ids) = local.core_mut().propose(vec![command]) {
-            // One upgrade at a time. `note_version` ends it.
+            // Only one upgrade is pending at a time. `on_entries_applied` ends it.
             self.raising = ids.iter().next().map(|id| (id, next));
         }
     }
 
-    /// The newest version that every member supports, if that is known of all of them.
+    /// The newest versions that every member supports. `None` if a member's support is unknown, or
+    /// a membership change is in progress.
     fn version_of_all(&self, status: &Status, local: &LocalNode) -> Option<FormatVersions> {
         // A member that is being added may not support the next version.
         if !is_settled(status) {
@@ -242,8 +248,8 @@ impl Upgrade {
         })
     }
 
-    /// The newest version that a member supports. None unless the member answers, and has said so
-    /// since its last boot.
+    /// The newest versions that `member` supports. `None` unless the member has responded recently,
+    /// and has reported its release since its last boot.
     fn supported_version(
         &self,
         status: &Status,
@@ -263,7 +269,8 @@ impl Upgrade {
         Some(release.supported())
     }
 
-    /// Why a change must not be made, if it adds a node that cannot apply an entry of the log.
+    /// Returns the rejection for a membership change that adds a node that may be unable to apply
+    /// an entry of the log.
     pub(crate) fn reason_not_to_add(
         &self,
         change: &MembershipChange,
@@ -297,7 +304,8 @@ impl Upgrade {
         })
     }
 
-    /// The cluster version has risen. A snapshot has to replace all entries of the older one.
+    /// Requests a snapshot after an upgrade of the cluster version, to replace all entries of the
+    /// older version.
     pub(crate) fn on_version_raised(&mut self, local: &mut LocalNode) {
         self.raised_at = local.applied;
         self.compact_by_ticks = Some(local.ticks + local.timeouts(CATCH_UP_TIMEOUTS));
@@ -308,8 +316,8 @@ impl Upgrade {
         core.request_snapshot();
     }
 
-    /// Returns the entry up to which the log must be compacted now, once for each new version. A
-    /// node that stops waits for no follower, because the next release may start on its files.
+    /// Returns the index up to which the log must be compacted now, once for each new version. A
+    /// stopping node waits for no follower, because the next release may start on its files.
     pub(crate) fn take_compaction(
         &mut self,
         is_stopping: bool,
@@ -324,18 +332,19 @@ impl Upgrade {
         Some(self.raised_at)
     }
 
-    /// Whether the snapshot of the new version is still to come.
+    /// Whether the snapshot that follows a version upgrade has not been taken yet.
     pub(crate) fn awaits_snapshot(&self, local: &LocalNode) -> bool {
         let is_older = |status: Status| status.snapshot.index < self.raised_at;
         local.config.core.snapshots.is_some() && local.status().is_some_and(is_older)
     }
 
-    /// A snapshot was due, but has to wait for the next version.
+    /// Records that a due snapshot has to wait for the next cluster version.
     pub(crate) fn on_snapshot_deferred(&mut self) {
         self.has_deferred_snapshot = true;
     }
 
-    /// Tells the operator about a deferred snapshot. This is no fault of the node.
+    /// Returns the status message for a deferred snapshot, if any. The deferral is no fault of the
+    /// node.
     pub(crate) fn problem(&self, in_force: u16) -> Option<Problem> {
         let wanted = self.own.version_max;
         if !self.has_deferred_snapshot || in_force >= wanted {
@@ -347,7 +356,8 @@ impl Upgrade {
         )))
     }
 
-    /// Reports if the entries that were just applied have raised the version from `before`.
+    /// Emits a notice if the entries that were just applied have upgraded the versions from
+    /// `before`, and ends the pending upgrade once its versions are active.
     pub(crate) fn note_version(
         &mut self,
         before: FormatVersions,
@@ -359,7 +369,7 @@ impl Upgrade {
             out.notify(raised);
         }
 
-        // An earlier leader may have raised the version as well.
+        // Compare versions, not proposals: an earlier leader's entry may have upgraded them too.
         let arrived = |(_, raising): &(ProposalId, FormatVersions)| versions.covers(*raising);
         if self.raising.as_ref().is_some_and(arrived) {
             self.raising = None;
@@ -372,7 +382,8 @@ pub(crate) fn is_settled(status: &Status) -> bool {
     status.membership_committed && !status.membership.is_joint()
 }
 
-/// Whether this node leads, and a member that has answered lately lacks the entry at `index`.
+/// Whether this node is the leader, and a member that has responded recently lacks the entry at
+/// `index`.
 fn has_follower_before(index: Index, local: &LocalNode) -> bool {
     let is_recent = |ticks| ticks <= local.timeouts(1);
     let peers = local.core().status().peers;
@@ -403,7 +414,8 @@ mod tests {
         release(cluster).supported()
     }
 
-    /// The part of a leader that supports version 2, and has heard this of nodes 2 and 3.
+    /// Creates the upgrade component of a leader that supports version 2, and knows that nodes 2
+    /// and 3 support `versions`.
     fn heard(versions: [u16; 2], local: &LocalNode) -> Upgrade {
         let mut upgrade = Upgrade::new(release(2));
         for (from, version) in (2..).zip(versions) {
@@ -459,7 +471,7 @@ mod tests {
         let local = cluster.leader();
         let mut upgrade = Upgrade::new(with_next_toolkit());
         upgrade.hear_release(member(2), Boot(2), with_next_toolkit(), local);
-        // A newer application does not make up for it.
+        // A newer application version does not compensate for the old toolkit.
         upgrade.hear_release(member(3), Boot(2), release(2), local);
 
         upgrade.raise_version(&Probe::backend(), local);
@@ -500,7 +512,8 @@ mod tests {
         );
     }
 
-    /// The leader has just applied a new version, whose entry has not reached node 3.
+    /// Creates a cluster whose leader has just applied an upgrade entry that has not reached node
+    /// 3.
     fn raised_without_node_3() -> (Cluster, Upgrade) {
         let mut cluster = Cluster::new();
         let mut upgrade = heard([2, 2], cluster.leader());

@@ -9,13 +9,14 @@ use super::{LocalNode, Outbox};
 use crate::Notice;
 use crate::unstarted::UNSTARTED;
 
+/// The members that have come back with a new data directory.
 #[derive(Debug, Default)]
 pub(crate) struct WipedMembers {
-    /// The incarnation of the new data directory of each. Such a node asks many times a second, but
+    /// The new incarnation of each wiped member. Such a node makes contact many times a second, but
     /// is reported only once.
     new_data_directories: BTreeMap<NodeId, Incarnation>,
-    /// Members in `new_data_directories` that have answered with their old data directory since. So
-    /// two nodes run with the same id.
+    /// The wiped members whose old incarnation has responded since. Two processes then run with the
+    /// same node id.
     duplicate_ids: BTreeSet<NodeId>,
     /// The nodes that this node is connected to now.
     connected: Vec<MemberId>,
@@ -26,8 +27,9 @@ impl WipedMembers {
         self.connected = connected;
     }
 
-    /// The nodes that the leader may add in place of the member with their id. For readmissions,
-    /// only what runs now counts, because a report may have been missed, or be outdated.
+    /// The new incarnations that the leader may add in place of the members with their ids. If
+    /// readmission is enabled, only connected nodes count, because a report may have been missed,
+    /// or be outdated.
     pub(crate) fn candidates(&self, local: &LocalNode) -> Vec<MemberId> {
         if local.config.readmit_after_ticks.is_none() {
             return self.list(local).collect();
@@ -35,11 +37,14 @@ impl WipedMembers {
 
         let connected = self.connected.iter().copied();
         connected
-            .filter(|it| wiped_member(*it, local).is_some_and(|old| old.incarnation != UNSTARTED))
+            .filter(|peer| {
+                wiped_member(*peer, local).is_some_and(|old| old.incarnation != UNSTARTED)
+            })
             .collect()
     }
 
-    /// Members that came back with another data directory than the membership has, as they are now.
+    /// The new incarnations of the members whose data directory differs from the one in the
+    /// membership.
     pub(crate) fn list(&self, local: &LocalNode) -> impl Iterator<Item = MemberId> {
         let known = |node| {
             let member = local.raft()?.membership().member(node)?;
@@ -48,7 +53,7 @@ impl WipedMembers {
         self.new_data_directories
             .iter()
             .filter(move |(node, now)| known(**node).is_some_and(|known| known != **now))
-            // A second node with the id of a running member is another problem.
+            // A second node with the id of a running member is a duplicate, not a wiped member.
             .filter(|(node, _)| !self.duplicate_ids.contains(node))
             .map(|(node, now)| MemberId {
                 node: *node,
@@ -56,14 +61,15 @@ impl WipedMembers {
             })
     }
 
-    /// `now` has the id of a member, but another data directory. Returns whether that is new.
+    /// Records that `current` has a member's node id, but another data directory. Returns whether
+    /// this incarnation is new.
     pub(crate) fn on_wiped(&mut self, now: MemberId) -> bool {
         self.duplicate_ids.remove(&now.node);
         self.new_data_directories.insert(now.node, now.incarnation) != Some(now.incarnation)
     }
 
-    /// A member that was heard has not lost its data. If a node with its id and another data
-    /// directory was seen, that is a second node.
+    /// Handles a message from a member, which proves that the member has not lost its data. Another
+    /// incarnation with its id is then a duplicate node.
     pub(crate) fn on_heard(&mut self, from: MemberId, local: &LocalNode) {
         let wiped = self.new_data_directories.get(&from.node);
         if wiped.is_some_and(|now| *now != from.incarnation)
@@ -74,12 +80,12 @@ impl WipedMembers {
         }
     }
 
-    /// Whether this data directory was seen before.
+    /// Whether `current` is already recorded as the new incarnation of a wiped member.
     pub(crate) fn knows(&self, now: MemberId) -> bool {
         self.new_data_directories.get(&now.node) == Some(&now.incarnation)
     }
 
-    /// Reports a node if it is a member with a new data directory.
+    /// Emits a notice, once, if `current` is a member with a new data directory.
     pub(crate) fn check(&mut self, now: MemberId, local: &LocalNode, out: &mut impl Outbox) {
         if let Some(member) = wiped_member(now, local)
             && self.on_wiped(now)
@@ -89,7 +95,7 @@ impl WipedMembers {
     }
 }
 
-/// The member that had the id of `now` before, with another data directory. None if there is no
+/// The member that has the node id of `current`, but another data directory. `None` if there is no
 /// such member, or if this node's own membership is not durable yet.
 pub(crate) fn wiped_member(now: MemberId, local: &LocalNode) -> Option<MemberId> {
     let Phase::Formed(member) = &local.phase else {

@@ -1,5 +1,5 @@
-//! Proposes the commands of clients. The waiter of a write is found by the number of its proposal
-//! first, and by its log index once it is committed.
+//! Proposes client commands, and tracks them until they are applied. A pending write is looked up
+//! by its proposal id at first, and by its log index once it is committed.
 
 use std::collections::VecDeque;
 
@@ -10,16 +10,18 @@ use super::addresses::Addresses;
 use super::{LocalNode, Outbox};
 use crate::{Action, NotApplied, WriteFailure};
 
-/// A queue of values with rising numbers. Most values are removed in the order of their numbers.
+/// A queue of values with increasing keys. Most values are removed from the front.
 #[derive(Clone, Debug)]
 struct Waiting<K, T>(VecDeque<(K, T)>);
 
 impl<K: Ord + Copy, T> Waiting<K, T> {
-    /// # Panics
-    /// If the number is not higher than the last one.
+    /// Appends a value. Panics if `key` is not higher than the last key.
     fn push(&mut self, number: K, value: T) {
         let last = self.0.back().map(|(last, _)| *last);
-        assert!(last < Some(number), "the numbers do not rise");
+        assert!(
+            last < Some(number),
+            "the keys of pending writes must increase"
+        );
         self.0.push_back((number, value));
     }
 
@@ -32,11 +34,11 @@ impl<K: Ord + Copy, T> Waiting<K, T> {
     }
 }
 
-/// Open writes. Each waiter is returned once.
+/// The pending client writes. The waiter of each write is returned exactly once.
 #[derive(Clone, Debug)]
 pub(crate) struct Writes<W> {
     proposed: Waiting<ProposalId, W>,
-    /// Committed, but not applied yet. A new leader cannot change that.
+    /// The writes that are committed, but not applied yet. A new leader cannot undo them.
     committed: Waiting<Index, (LogId, W)>,
 }
 
@@ -58,7 +60,7 @@ impl<W> Writes<W> {
         }
     }
 
-    /// Proposes as many commands as may be open, and refuses the others.
+    /// Proposes as many commands as the limit on pending writes allows, and rejects the others.
     pub(crate) fn admit(
         &mut self,
         mut batch: Vec<(Bytes, W)>,
@@ -66,8 +68,11 @@ impl<W> Writes<W> {
         local: &mut LocalNode,
         out: &mut impl Outbox<Write = W>,
     ) {
-        let capacity = local.config.writes_max.checked_sub(self.len());
-        let capacity = capacity.expect("the open writes are within their limit");
+        let capacity = local
+            .config
+            .writes_max
+            .checked_sub(self.len())
+            .expect("the open writes are within their limit");
         let excess = batch.split_off(capacity.min(batch.len()));
         refuse_writes(excess, &NotApplied::Busy, out);
         if !batch.is_empty() {
@@ -85,7 +90,7 @@ impl<W> Writes<W> {
         let commands = batch.iter().map(|(command, _)| command.clone()).collect();
         match local.core_mut().propose(commands) {
             Ok(ids) => self.add(ids, batch.into_iter().map(|(_, waiter)| waiter)),
-            // A command that does not fit must not take the others with it.
+            // Split the batch, so that one command that does not fit does not fail the others.
             Err(ProposeError::Busy | ProposeError::BadBatch) if batch.len() > 1 => {
                 let rest = batch.split_off(batch.len() / 2);
                 self.propose(batch, addresses, local, out);
@@ -103,7 +108,8 @@ impl<W> Writes<W> {
         }
     }
 
-    /// Answers the committed writes up to this entry as unknown, without applying them.
+    /// Fails the committed writes up to index `up_to` with an unknown outcome, without applying
+    /// them.
     pub(crate) fn give_up(&mut self, up_to: Index, out: &mut impl Outbox<Write = W>) {
         for waiter in self.covered(up_to) {
             let why = WriteFailure::Unknown;
@@ -111,7 +117,7 @@ impl<W> Writes<W> {
         }
     }
 
-    /// Adds commands that the core has accepted.
+    /// Tracks the waiters of commands that the core has accepted.
     fn add(&mut self, ids: ProposalIds, waiters: impl ExactSizeIterator<Item = W>) {
         assert!(
             ids.count == waiters.len() as u64,
@@ -122,14 +128,14 @@ impl<W> Writes<W> {
         }
     }
 
-    /// The core has decided on a command. A committed one is answered when it is applied.
+    /// Handles the outcome of a proposal. A committed write gets its reply when it is applied.
     pub(crate) fn decide(
         &mut self,
         id: ProposalId,
         outcome: Outcome,
         out: &mut impl Outbox<Write = W>,
     ) {
-        // Nobody waits for the commands that the node proposes by itself.
+        // A command that the node has proposed by itself has no waiter.
         let Some(waiter) = self.proposed.remove(id) else {
             return;
         };
@@ -143,7 +149,8 @@ impl<W> Writes<W> {
         }
     }
 
-    /// The state machine has applied the entry at `at`. Returns its waiter, if it came from here.
+    /// Removes and returns the waiter of the applied entry `at`, if this node has proposed the
+    /// entry.
     pub(crate) fn applied(&mut self, at: LogId) -> Option<W> {
         let (committed, waiter) = self.committed.remove(at.index)?;
         assert!(
@@ -153,7 +160,7 @@ impl<W> Writes<W> {
         Some(waiter)
     }
 
-    /// Removes the committed writes up to this entry, and returns their waiters.
+    /// Removes the committed writes up to index `up_to`, and returns their waiters.
     fn covered(&mut self, up_to: Index) -> Vec<W> {
         let committed = &mut self.committed.0;
         let count = committed.partition_point(|(index, _)| *index <= up_to);
@@ -163,7 +170,7 @@ impl<W> Writes<W> {
             .collect()
     }
 
-    /// Answers all writes, oldest first, because the node stops.
+    /// Fails all pending writes with an unknown outcome, oldest first, because the node stops.
     pub(crate) fn stop(&mut self, out: &mut impl Outbox<Write = W>) {
         let committed = self.committed.0.drain(..).map(|(_, (_, waiter))| waiter);
         let proposed = self.proposed.0.drain(..).map(|(_, waiter)| waiter);
@@ -194,7 +201,7 @@ mod tests {
     use super::*;
     use crate::parts::testing::{Actions, Cluster, summary};
 
-    /// Commands of these sizes, whose waiters count from 1.
+    /// Creates a batch of commands with the given sizes, whose waiters count from 1.
     fn batch(sizes: &[usize]) -> Vec<(Bytes, u32)> {
         sizes
             .iter()

@@ -1,4 +1,4 @@
-//! Applies committed entries, and answers the requests that wait for them.
+//! Applies committed entries, and completes the requests that wait for them.
 
 use std::collections::VecDeque;
 use std::task::Poll;
@@ -30,7 +30,7 @@ impl<B: Backend, W, R> Replica<B, W, R> {
                 Some(Action::Fatal(why)) => return Err(why.into()),
                 Some(action) => waiting.push_back(action),
                 None => {
-                    // Nothing else needs the time, so the clock does not advance.
+                    // The replay has no time limit, so its clock does not advance.
                     if !self.apply_next(&|| Duration::ZERO) {
                         break;
                     }
@@ -65,8 +65,8 @@ impl<B: Backend, W, R> Replica<B, W, R> {
         true
     }
 
-    /// Applies entries until the time is over, and answers the clients that wait for them. Returns
-    /// the number of entries.
+    /// Applies entries until the round's time is up, and replies to the clients that wait for them.
+    /// Returns the number of entries.
     fn apply_entries(&mut self, entries: &[Entry], is_over: impl Fn() -> bool) -> usize {
         let versions = self.format_versions();
         let mut count = 0;
@@ -138,7 +138,7 @@ impl<B: Backend, W, R> Replica<B, W, R> {
         }
     }
 
-    /// Tells the core and the parts that entries were applied.
+    /// Tells the core and the components that entries were applied.
     fn report_applied(&mut self, versions_before: FormatVersions) {
         let versions = self.format_versions();
         self.upgrade

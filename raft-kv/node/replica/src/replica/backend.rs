@@ -6,22 +6,23 @@ use raft_node_protocol::release::FormatVersions;
 use super::Replica;
 use crate::{Backend, Context, Defragmentation, HashEvent};
 
-/// The interval between two looks for files to remove or replace, in ticks.
+/// The interval between checks for files to remove or replace, in ticks.
 const TIDY_TICKS: u64 = 10;
 
 impl<B: Backend, W, R> Replica<B, W, R> {
-    /// The state, which has applied everything up to [`View::applied`](crate::View::applied).
+    /// The backend, which has applied all entries up to
+    /// [`NodeView::applied`](crate::NodeView::applied).
     #[must_use]
     pub fn backend(&self) -> &B {
         &self.backend
     }
 
-    /// The state, for changes to what is not replicated.
+    /// The mutable backend. Only change what is not replicated.
     pub fn backend_mut(&mut self) -> &mut B {
         &mut self.backend
     }
 
-    /// The version of commands in force.
+    /// The cluster version in force, which determines the format of commands.
     #[must_use]
     pub fn version(&self) -> u16 {
         self.format_versions().cluster
@@ -33,8 +34,8 @@ impl<B: Backend, W, R> Replica<B, W, R> {
         self.backend.status().versions
     }
 
-    /// Frees the space of everything that is compacted at the entry `from`. One that is in progress
-    /// starts again.
+    /// Starts a defragmentation, which frees the disk space of everything that is compacted at the
+    /// entry `from`. A defragmentation in progress starts again.
     ///
     /// A snapshot needs an entry after the last one, so the caller has to cause a new entry.
     pub fn defragment(&mut self, from: Index) {
@@ -69,7 +70,7 @@ impl<B: Backend, W, R> Replica<B, W, R> {
         self.local.hashes.copied_at = self.backend.status().copied_at;
     }
 
-    /// Goes on with a defragmentation, and with the replacement of damaged segments.
+    /// Advances a defragmentation, and the replacement of corrupt log segments.
     pub(super) fn tidy_files(&mut self) {
         if self.local.ticks < self.tidy_at || self.local.stopped {
             return;

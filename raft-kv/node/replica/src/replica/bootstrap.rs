@@ -1,8 +1,8 @@
-//! Bootstraps a cluster, with an empty state or with that of a backup, and answers nodes that try
-//! to.
+//! Bootstraps a cluster, with an empty state or from a backup, and responds to nodes that try to
+//! bootstrap an existing cluster again.
 //!
-//! Nothing is said in the name of the new cluster before its first membership, and the state that
-//! it begins with, are durable here.
+//! The node sends no message for the new cluster until the first membership and the initial state
+//! are durable on its disk.
 
 use raft_core::{Boot, Index, LogId, MemberId, Membership, Raft, Snapshot, StartError};
 use raft_node_machine::wire::{RestoredState, SnapshotHead, cluster_id};
@@ -17,12 +17,12 @@ use crate::parts::local_node::{Member, Phase};
 use crate::parts::wiped::wiped_member;
 use crate::{Backend, Fatal, Garbage, PeerMessage};
 
-/// Members connect again after at most five heartbeats, or after this time if that is longer.
+/// The minimum time to wait for members to reconnect. They redial after at most five heartbeats, or
+/// after this time if that is longer.
 const REDIAL_TICKS_MIN: u32 = 30;
 
 impl<B: Backend, W, R> Replica<B, W, R> {
-    /// Passes a message about the bootstrap of a cluster. `from` is the node that the handshake of
-    /// the connection named.
+    /// Handles a bootstrap message. `from` is the sender according to the connection's handshake.
     pub fn receive_bootstrap(&mut self, from: MemberId, message: BootstrapMessage) {
         if self.local.stopped {
             return;
@@ -61,12 +61,13 @@ impl<B: Backend, W, R> Replica<B, W, R> {
                 self.on_membership_announced(from, &formed);
             }
             (Phase::Formed(_), BootstrapMessage::Hello(hello)) => self.answer_hello(from, &hello),
-            // The sender is not the node that it names, or this node cannot answer yet.
+            // The sender is not the node that it names, or this node cannot respond yet.
             _ => {}
         }
     }
 
-    /// Another node has announced the membership to this node.
+    /// Handles a membership announcement: a joining node learns its cluster, and a member learns
+    /// addresses.
     fn on_membership_announced(&mut self, from: MemberId, formed: &Formed) {
         if !self.listens_to(from.node) {
             return;
@@ -81,7 +82,7 @@ impl<B: Backend, W, R> Replica<B, W, R> {
             return;
         }
 
-        // A node that waits to be added learns its cluster in this way.
+        // A node that waits to be added learns its cluster id from the announcement.
         if matches!(self.local.phase, Phase::Joining) {
             self.local.identity.cluster = formed.cluster;
             match Raft::join(self.local.config.core.clone(), self.local.identity) {
@@ -112,8 +113,8 @@ impl<B: Backend, W, R> Replica<B, W, R> {
         }
     }
 
-    /// An initial member has refused this node, because it belongs to a cluster without this node.
-    /// This node gives up its bootstrap, and waits to be added.
+    /// Aborts the bootstrap and waits to be added. Call this if an initial member has refused the
+    /// connection, because it belongs to a cluster without this node.
     pub fn on_refused_by_cluster(&mut self) {
         // A restored state is meant for a new cluster, so the operator may still stop the old one.
         if matches!(&self.local.phase, Phase::Forming(bootstrap) if bootstrap.restored().is_none())
@@ -122,7 +123,7 @@ impl<B: Backend, W, R> Replica<B, W, R> {
         }
     }
 
-    /// What a node that waits to be added says about itself.
+    /// The status message of a node that waits to be added to a cluster.
     pub(super) fn how_to_be_added(&self) -> Problem {
         let me = self.local.me().node;
         // Only a node that has given up a bootstrap knows addresses.
@@ -139,8 +140,8 @@ impl<B: Backend, W, R> Replica<B, W, R> {
         }
     }
 
-    /// A node has connected. If it is not an initial member, it belongs to another cluster. Perhaps
-    /// this node is a member there. Then the other node reports it soon.
+    /// Delays the bootstrap if a node connects that is not an initial member. That node belongs to
+    /// another cluster, and soon reports whether this node is a member there.
     pub(super) fn on_node_connected(&mut self, from: MemberId) {
         let soon = 3 * self.local.config.core.election_timeout_ticks;
         if let Phase::Forming(bootstrap) = &mut self.local.phase
@@ -153,7 +154,7 @@ impl<B: Backend, W, R> Replica<B, W, R> {
     /// Tells a node that tries to bootstrap that the cluster already exists.
     fn answer_hello(&mut self, from: MemberId, hello: &Hello) {
         let Phase::Formed(member) = &self.local.phase else {
-            panic!("only a member answers a hello");
+            panic!("only a member responds to a hello");
         };
         // After a power loss, this node might not belong to the cluster any more.
         if hello.from != from || !member.durable {
@@ -170,11 +171,11 @@ impl<B: Backend, W, R> Replica<B, W, R> {
         self.wiped.check(from, &self.local, &mut self.actions);
     }
 
-    /// This node has connected to one that belongs to no cluster. If that is a member that has lost
-    /// its data, it learns here that its cluster exists, so that it does not start another one.
+    /// Handles a connection to a node that belongs to no cluster. If that node is a wiped member,
+    /// it is told that its cluster exists, so that it does not bootstrap another one.
     ///
-    /// Its `cluster` may not list the other members. And if only learners are left, there is no
-    /// leader or candidate that would tell it.
+    /// The wiped node's `cluster` setting may not list the other members. And if only learners are
+    /// left, there is no leader or candidate that would tell it.
     pub fn on_node_without_cluster(&mut self, node: MemberId, boot: Boot, release: Release) {
         // A wiped standby is added again only if it supports the versions in force.
         self.hear_release(node, boot, release);
@@ -213,7 +214,8 @@ impl<B: Backend, W, R> Replica<B, W, R> {
             }
         }
 
-        // Only after the hello, which holds the promise that the others need from this node.
+        // Start the cluster only after sending the hello, which holds the promise that the others
+        // need.
         if let Verdict::Bootstrap(initial_membership) = bootstrap.verdict() {
             self.bootstrap(initial_membership);
         }
@@ -281,7 +283,8 @@ impl<B: Backend, W, R> Replica<B, W, R> {
         matches!(self.local.phase, Phase::Restoring(_))
     }
 
-    /// The snapshot at `last` is durable, or could not be written.
+    /// Starts the core once the first snapshot of a restored cluster is durable. Stops the node if
+    /// the snapshot could not be written.
     pub(super) fn on_restored_state_written(&mut self, last: LogId, written: bool) {
         let Phase::Restoring(head) = &self.local.phase else {
             panic!("the node is writing a restored state");

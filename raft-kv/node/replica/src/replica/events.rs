@@ -1,4 +1,4 @@
-//! How events from the node's threads and from other nodes reach the replica.
+//! The events from peers, the disk and worker threads, and their dispatch to the replica.
 
 use std::path::{Path, PathBuf};
 
@@ -20,7 +20,7 @@ use crate::{Backend, Exit, Fatal, Notice, convert};
 
 /// An event from a connection with another node. `from` is the node that its handshake named.
 ///
-/// A process is *verified* when it has answered at the address of its member. Until then, it may
+/// A process is *verified* when it has responded at the address of its member. Until then, it may
 /// run on a copy of the member's data directory. See `docs/addresses.md`.
 pub enum PeerEvent {
     /// A process has connected, and says that it is at `address`.
@@ -54,26 +54,27 @@ pub enum PeerEvent {
 
 /// An event from the threads that use the disk.
 pub enum DiskEvent<B: Backend> {
-    /// All jobs up to this one are in the log. `took` is the time of the last write and its sync.
+    /// All persist jobs up to `job` are durable in the log. `took` is the duration of the last
+    /// write and its sync.
     Durable {
         job: JobId,
         took: std::time::Duration,
     },
     /// Whether the disk has no space for new entries.
     Full(bool),
-    /// The log has failed.
+    /// An operation on the log has failed with this error.
     Failed(String),
     /// A thread has ended with a panic.
     Panicked(String),
-    /// The check of the files has found damage.
+    /// A scrub has found a corrupt file.
     Damage(FoundDamage),
-    /// The entry at `index`, which a fetch needs, is damaged.
+    /// The entry at `index`, which a fetch needs, is corrupt.
     DamagedEntry {
         id: FetchId,
         index: Index,
         found: FoundDamage,
     },
-    /// The answer to [`Action::RetireSegments`](crate::Action::RetireSegments): the last entry in
+    /// The result of [`Action::RetireSegments`](crate::Action::RetireSegments): the last entry in
     /// the old segments.
     SegmentsRetired(Index),
     /// The data directory was deleted or replaced.
@@ -86,24 +87,24 @@ pub enum DiskEvent<B: Backend> {
     Worker(WorkerResult<B>),
 }
 
-/// Damage in the files of a running node.
+/// A corrupt file that a running node has found.
 #[derive(Clone, Debug)]
 pub struct FoundDamage {
     /// The kind of the file.
     pub kind: FileKind,
     /// The name of the file in the data directory.
     pub name: String,
-    /// The path and the damage, in words.
+    /// The path and a description of the corruption, for the operator.
     pub what: String,
-    /// What a running replica does about it. None if the backend repairs the file, or only a start
-    /// reads it.
+    /// How a running replica repairs the file. None if the backend repairs the file, or if the file
+    /// is only read at a start.
     pub remedy: Option<Remedy>,
 }
 
-/// How a replica replaces a damaged file.
+/// How a replica replaces a corrupt file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Remedy {
-    /// It stops using the segment with this number, and all before it.
+    /// Stop using the log segment with this number, and all earlier segments.
     RetireSegment(u64),
     RewriteSuperblock,
     ReplaceSnapshot(SnapshotFile),
@@ -111,7 +112,7 @@ pub enum Remedy {
 }
 
 impl FoundDamage {
-    /// Damage that the replica does nothing about.
+    /// Describes a corrupt file that the replica does not repair itself.
     pub fn new(kind: FileKind, file: &Path, what: String) -> Self {
         let name = file.file_name().unwrap_or_default();
         Self {
@@ -122,7 +123,8 @@ impl FoundDamage {
         }
     }
 
-    /// Damage at a path that the log has named.
+    /// Describes corruption that the log has reported. The path determines the file kind and the
+    /// repair.
     pub fn in_log(path: &Path, what: String) -> Self {
         let (kind, remedy) = match LogFile::at(path) {
             Some(LogFile::Segment(number)) => {
@@ -139,7 +141,7 @@ impl FoundDamage {
         }
     }
 
-    /// Damage in the file `members`.
+    /// Describes corruption in the file `members`.
     pub fn in_members(path: &Path, what: String) -> Self {
         Self {
             remedy: Some(Remedy::RewriteMembers),
@@ -147,7 +149,7 @@ impl FoundDamage {
         }
     }
 
-    /// Damage in the snapshot of a running node.
+    /// Describes corruption in the snapshot of a running node.
     pub fn in_snapshot(file: SnapshotFile, what: String) -> Self {
         Self {
             kind: FileKind::Snapshot,
@@ -172,11 +174,12 @@ pub enum WorkerResult<B: Backend> {
         /// Why a block of a snapshot file is missing.
         error: Option<String>,
     },
-    /// The node has received a newer snapshot while it was taking this one. That is no failure.
+    /// The node received a newer snapshot while it was taking the snapshot at `last`. This is not a
+    /// failure.
     Superseded {
         last: LogId,
     },
-    /// The snapshot was not taken, for a reason that the backend can remove.
+    /// The snapshot was not taken, because of a problem that the backend can fix.
     NotTaken {
         last: LogId,
         cause: B::JobResult,
@@ -212,14 +215,14 @@ pub enum WorkerResult<B: Backend> {
 /// The result of writing received blocks.
 #[derive(Clone, Debug)]
 pub enum Written {
-    /// This number of blocks is written. If there was another one, it is not intact.
+    /// This number of blocks was written. If the job had more blocks, the next one is corrupt.
     Blocks(usize),
-    /// All blocks are written, but the file has no name yet.
+    /// All blocks are written, but the file is not durable under its final name yet.
     Complete {
-        /// The list in its head, if it has one.
+        /// The encoded list of parts in the snapshot's head, if there is one.
         parts: Option<Bytes>,
     },
-    /// The file is durable, and has its name.
+    /// The snapshot file is durable under its final name.
     Durable(Box<SnapshotHead>, FinishedSnapshot),
     /// The blocks could not be written, or the file is not the announced one. The file was removed.
     Failed { why: String, is_full: bool },
@@ -310,7 +313,7 @@ impl<B: Backend> WorkerResult<B> {
 }
 
 impl PeerEvent {
-    /// Passes the message to the replica.
+    /// Passes the peer event to the replica.
     pub fn pass_to<B: Backend, W, R>(self, replica: &mut Replica<B, W, R>) {
         match self {
             Self::Connected { from, address: _ } => {
@@ -339,8 +342,8 @@ impl PeerEvent {
 }
 
 impl<B: Backend, W, R> Replica<B, W, R> {
-    /// Whether the disk has no space for commands. Then a leader refuses writes, and transfers
-    /// leadership if another voter has space. A follower refuses the entries.
+    /// Sets whether the disk is too full for commands. Then a leader rejects writes, and transfers
+    /// leadership if another voter has space. A follower rejects the entries.
     pub fn storage_full(&mut self, full: bool) {
         self.local.is_log_full = full;
         if let Some(core) = self.local.raft_mut() {
@@ -348,8 +351,8 @@ impl<B: Backend, W, R> Replica<B, W, R> {
         }
     }
 
-    /// Whether clients cannot connect to this node. Then a leader transfers leadership to a voter
-    /// that they can use.
+    /// Sets whether clients cannot connect to this node. Then a leader transfers leadership to a
+    /// voter that they can use.
     pub fn set_unusable(&mut self, unusable: bool) {
         self.local.is_port_unusable = unusable;
         self.local.report_unusable();
@@ -374,13 +377,14 @@ impl<B: Backend, W, R> Replica<B, W, R> {
         self.wiped.set_connected(connected);
     }
 
-    /// The node has learned of its removal, now or before its start. Its log may never show that.
+    /// Records that this node was removed from the cluster, now or before its start. Its log may
+    /// never contain the removal.
     pub fn note_removal(&mut self) {
         self.progress.note_removal();
     }
 
-    /// Records the release of another node. Call it before passing anything else that the node has
-    /// said since this boot.
+    /// Records the release of another node. Call it before passing any other message of that node's
+    /// current boot.
     pub fn hear_release(&mut self, from: MemberId, boot: Boot, release: Release) {
         let has_differed = self.upgrade.runs_other_release(from);
         self.upgrade.hear_release(from, boot, release, &self.local);
@@ -391,14 +395,16 @@ impl<B: Backend, W, R> Replica<B, W, R> {
         }
     }
 
-    /// The entries that the log holds for a fetch; none if they were truncated meanwhile.
+    /// Passes the entries of a log read to the core. `entries` is empty if they were truncated
+    /// meanwhile.
     pub fn fetched(&mut self, id: FetchId, entries: Vec<Entry>) {
         if let Some(core) = self.local.raft_mut() {
             core.fetched(id, entries);
         }
     }
 
-    /// Passes a message. `from` is the node that the handshake of the connection named.
+    /// Dispatches a message from a verified peer. `from` is the sender according to the
+    /// connection's handshake.
     pub fn receive_message(&mut self, from: MemberId, message: PeerMessage) {
         match message {
             PeerMessage::Raft(envelope) => self.receive(envelope),
@@ -413,8 +419,9 @@ impl<B: Backend, W, R> Replica<B, W, R> {
         }
     }
 
-    /// Handles a message of a process that may be a copy. It matters only if this node does not know
-    /// the sender's address, and so cannot verify it.
+    /// Handles a message of an unverified process, which may run on a copy of a data directory. The
+    /// message matters only if this node does not know the sender's address, and so cannot verify
+    /// it.
     fn receive_unverified(&mut self, from: MemberId, message: PeerMessage) {
         match message {
             PeerMessage::Bootstrap(BootstrapMessage::Formed(formed))
@@ -434,7 +441,7 @@ impl<B: Backend, W, R> Replica<B, W, R> {
         }
     }
 
-    /// Passes a ping or its answer.
+    /// Handles a ping or its response.
     pub fn receive_ping(&mut self, from: MemberId, message: PingMessage) {
         let is_answer = matches!(message, PingMessage::Pong { .. });
         self.pings.receive(
@@ -450,7 +457,7 @@ impl<B: Backend, W, R> Replica<B, W, R> {
         }
     }
 
-    /// A message of another node's core. It is ignored until the cluster is formed.
+    /// Handles a Raft message from another node. It is ignored until the cluster is formed.
     pub fn receive(&mut self, mut envelope: Envelope) {
         if !strangers::screen(&mut envelope, &self.addresses, &self.local) {
             if let Some(core) = self.local.raft_mut() {
@@ -458,7 +465,7 @@ impl<B: Backend, W, R> Replica<B, W, R> {
             }
             return;
         }
-        // The leader repeats this message after the snapshot's file has arrived.
+        // Drop a snapshot request until its file has arrived. The leader then repeats the request.
         if let Message::SnapshotRequest { snapshot, .. } = &envelope.message
             && !self.snapshots.accepts(snapshot, &mut self.local)
         {
@@ -507,10 +514,11 @@ impl<B: Backend, W, R> Replica<B, W, R> {
         }
     }
 
-    /// The connection from another node has ended, which usually means that its process has ended.
+    /// Handles the end of a peer's connection, which usually means that its process has ended. If
+    /// the peer is the leader, the election timeout is shortened.
     pub fn peer_left(&mut self, from: MemberId) {
-        // A live leader needs a few round trips to connect again, and then sends its next heartbeat.
-        // If its process has ended, `peer_unreachable` cuts this wait short.
+        // A live leader needs a few round trips to connect again, and then sends its next
+        // heartbeat. If its process has ended, `peer_unreachable` cuts this wait short.
         let config = &self.local.config.core;
         let soon = config.election_timeout_ticks / 2 + config.heartbeat_ticks;
         if let Some(core) = self.local.raft_mut()

@@ -1,5 +1,5 @@
-//! Connects the [protocol that moves data](crate::fetch) to the replica: responds to other members,
-//! and drives this node's downloads.
+//! Connects the [fetch protocol](crate::fetch) to the replica: responds to other members, and
+//! drives this node's downloads.
 
 use bytes::Bytes;
 use raft_core::MemberId;
@@ -11,19 +11,21 @@ use crate::wire::{FetchMessage, FetchRequest, FetchRequestId, FetchResponse};
 use crate::{Backend, PeerMessage, Priority};
 
 impl<B: Backend, W, R> Replica<B, W, R> {
-    /// Passes a message about blocks. `from` is the node that the handshake of the connection
-    /// named.
+    /// Handles a fetch request or response. `from` is the sender according to the connection's
+    /// handshake.
     pub(super) fn receive_fetch(&mut self, from: MemberId, message: FetchMessage) {
         if self.local.stopped {
             return;
         }
 
         match message {
-            FetchMessage::Request(request) if self.local.other_members().any(|it| it == from) => {
+            FetchMessage::Request(request)
+                if self.local.other_members().any(|member| member == from) =>
+            {
                 self.respond(from, request);
             }
-            // A download ignores the members that it has not asked. One that it has asked may have
-            // been removed since.
+            // A download ignores the members that it has not asked. A member that it has asked may
+            // have been removed since.
             FetchMessage::Response(response) if self.listens_to(from.node) => {
                 self.on_response(from, &response);
             }
@@ -41,7 +43,7 @@ impl<B: Backend, W, R> Replica<B, W, R> {
         );
     }
 
-    /// Passes the result of a [`WorkerJob::Read`](crate::WorkerJob::Read).
+    /// Sends the blocks that a [`WorkerJob::ReadBlocks`](crate::WorkerJob::ReadBlocks) has read.
     pub(super) fn on_blocks_read(&mut self, to: MemberId, id: FetchRequestId, blocks: Bytes) {
         let Some(response) = self
             .fetch_server
@@ -73,7 +75,7 @@ impl<B: Backend, W, R> Replica<B, W, R> {
 
     /// Uses the blocks that have arrived, and requests more. Returns whether there are downloads.
     pub(super) fn poll_downloads(&mut self) -> bool {
-        // Fast path: most nodes lack nothing.
+        // Fast path: usually there are no downloads.
         let mut has_downloads = false;
         self.for_each_download(|_, _| has_downloads = true);
         if self.local.stopped || !has_downloads {

@@ -1,5 +1,5 @@
-//! What holds between the parts of a replica at the end of each round. No input from a peer, a
-//! disk or a user can break it.
+//! Checks the invariants between the components of a replica, at the end of each round. No input
+//! from a peer, a disk or a user can break them.
 
 use super::Replica;
 use crate::Backend;
@@ -29,7 +29,7 @@ impl<B: Backend, W, R> Replica<B, W, R> {
     fn check_without_cluster(&self) {
         assert!(
             self.open_requests() == 0 && self.changes.is_empty(),
-            "a node without a cluster refuses all requests"
+            "a node without a cluster rejects all requests"
         );
         assert!(
             self.unapplied.is_empty() && self.receiver.receiving().is_none(),

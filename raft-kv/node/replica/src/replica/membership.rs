@@ -14,16 +14,16 @@ use crate::{Action, Backend, NotApplied, Notice};
 
 impl<B: Backend, W, R> Replica<B, W, R> {
     /// Changes the membership, if the one in force is still that of the entry `expect`. The outcome
-    /// comes as one [`Action::Changed`] with the returned number.
+    /// comes as one [`Action::MembershipChangeEnded`] with the returned id.
     ///
     /// # Errors
-    /// Why nothing was changed. Then nothing will be.
+    /// If the change was not proposed. Then it never takes effect.
     pub fn change_membership(
         &mut self,
         change: MembershipChange,
         expect: LogId,
     ) -> Result<ProposalId, NotApplied> {
-        // Computed first, because the core is borrowed where it is needed.
+        // Build this error first, because the core is mutably borrowed where it is needed.
         let not_leader = self.not_leader();
 
         if let Some(why) = self.refusal() {
@@ -38,12 +38,13 @@ impl<B: Backend, W, R> Replica<B, W, R> {
 
         match self.local.core_mut().change_membership(change, expect) {
             Ok(id) => {
-                // Commands and changes share the ids of proposals. This tells the outcome apart.
+                // Commands and membership changes share the proposal ids, so remember this id as a
+                // change.
                 self.changes.insert(id);
                 Ok(id)
             }
             Err(ChangeError::NotLeader { .. }) => Err(not_leader),
-            // These pass, so the operator may try again.
+            // These errors are transient, so the operator may try again.
             Err(
                 error @ (ChangeError::NotReady
                 | ChangeError::Transferring
@@ -54,11 +55,11 @@ impl<B: Backend, W, R> Replica<B, W, R> {
         }
     }
 
-    /// Binds an unstarted member to the node that has answered with its id. Pass the release of
-    /// that node before. Does nothing for any other node.
+    /// Binds an unstarted member to the node that has responded with its id. Record the release of
+    /// that node first. Does nothing for any other node.
     ///
     /// # Errors
-    /// Those of [`change_membership`](Self::change_membership).
+    /// The errors of [`change_membership`](Self::change_membership).
     pub fn bind_member(&mut self, found: MemberId) -> Result<(), NotApplied> {
         let Some(status) = self.local.status() else {
             return Ok(());
@@ -73,8 +74,8 @@ impl<B: Backend, W, R> Replica<B, W, R> {
         Ok(())
     }
 
-    /// Begins to transfer leadership to this node, or to the most suitable one. Returns the node.
-    /// If the transfer fails, this node continues to lead.
+    /// Begins to transfer leadership to `to`, or else to the most suitable voter. Returns the
+    /// target. If the transfer fails, this node continues to lead.
     ///
     /// # Errors
     /// Why the transfer did not begin.
@@ -99,7 +100,7 @@ impl<B: Backend, W, R> Replica<B, W, R> {
         }
         let Some(status) = self.status() else { return };
 
-        // On followers too, so that a new leader does not count the time before its election.
+        // Followers run this too, so that a new leader does not count the time before its election.
         let is_paused = is_paused(&status.membership);
         if let Some(to) = self.preferred_leader.due_transfer(is_paused, &self.local)
             && self.transfer_leadership(Some(to)).is_ok()
@@ -126,8 +127,8 @@ impl<B: Backend, W, R> Replica<B, W, R> {
             .standbys
             .due_changes(&pinged, &wiped, &situation, &mut self.actions);
 
-        // Only one change runs at a time. One that the core refuses is due again after the next
-        // pings.
+        // Only one change runs at a time. A change that the core rejects is due again after the
+        // next pings.
         for Change { steps, notice } in due {
             let change = MembershipChange { steps };
             if self.change_membership(change, status.membership_at).is_ok() {
@@ -147,8 +148,8 @@ impl<B: Backend, W, R> Replica<B, W, R> {
         }
     }
 
-    /// On the leader: a line for a pause of replacements, and one for each silent member that
-    /// concerns them.
+    /// Status messages about voter replacement, on the leader: one for a pause, and one for each
+    /// silent member that affects replacements.
     #[must_use]
     pub fn replacement_notes(&self, status: &Status) -> Vec<Problem> {
         self.standbys.replacement_notes(&self.situation(status))

@@ -1,4 +1,4 @@
-//! A node without I/O: the Raft core, the state machine, and everyone who waits for an answer.
+//! [`Replica`], a node without I/O: the Raft core, the state machine, and the pending requests.
 //!
 //! The node loop passes events and the time. Then it carries out the actions that
 //! [`Replica::next_action`] and [`Replica::next_deferred_action`] return. Nothing here has a clock,
@@ -9,8 +9,8 @@
 //! certainly not applied, or as unknown. It gets a result only after this node's state machine has
 //! applied the entry that holds the command.
 //!
-//! The state and the rules are in the [parts](crate::parts). The modules here pass each event to
-//! the parts that it concerns, in a fixed order.
+//! The state and the rules are in the [components](crate::components). The modules here pass each
+//! event to the components that it concerns, in a fixed order.
 
 mod apply;
 mod backend;
@@ -60,7 +60,7 @@ use crate::parts::writes::Writes;
 use crate::parts::{LocalNode, Outbox};
 use crate::{Action, Backend, Defragmentation, Fatal, Notice};
 
-/// A node. `W` and `R` are the waiters of writes and reads.
+/// The logic of one node, without I/O. `W` and `R` are the waiters of writes and reads.
 pub struct Replica<B: Backend, W, R> {
     local: LocalNode,
     backend: B,
@@ -72,13 +72,13 @@ pub struct Replica<B: Backend, W, R> {
     /// Membership changes that are not decided yet.
     changes: BTreeSet<ProposalId>,
     progress: Progress,
-    /// Set once the node was told to stop.
+    /// The graceful shutdown in progress. None until the node is told to stop.
     shutdown: Option<Shutdown>,
 
     // The log and the state machine.
     backlog: Backlog,
     apply_lag: ApplyLag,
-    /// Whether the log has been given a hard state since the start, and the newest has no claim.
+    /// Whether a hard state was passed to the log since the start, and the newest one has no claim.
     has_stored_no_claim: bool,
     delays: OwnDelays,
     commit_broadcast: CommitBroadcast,
@@ -116,8 +116,8 @@ impl<B: Backend, W, R> fmt::Debug for Replica<B, W, R> {
 }
 
 impl<B: Backend, W, R> Replica<B, W, R> {
-    /// Answers all requests and ignores all events from now on. Actions that were returned before
-    /// stay valid.
+    /// Fails all open requests, and ignores all events from now on. Actions that were returned
+    /// before stay valid.
     pub fn stop(&mut self) {
         if !self.local.stopped {
             self.fail_requests();
@@ -128,8 +128,8 @@ impl<B: Backend, W, R> Replica<B, W, R> {
         }
     }
 
-    /// The next action. Call it after a batch of events until it returns none. One action may cover
-    /// all events since then: for example, one write to the log.
+    /// Returns the next action for the node loop. Call it after a batch of events until it returns
+    /// none. One action may cover the whole batch: for example, one write to the log.
     pub fn next_action(&mut self) -> Option<Action<B, W, R>> {
         loop {
             if let Some(action) = self.actions.pop_front() {
@@ -142,7 +142,7 @@ impl<B: Backend, W, R> Replica<B, W, R> {
             self.announcer
                 .announce_membership(&self.addresses, &self.local, &mut self.actions);
             self.upgrade.raise_version(&self.backend, &mut self.local);
-            // These calls may have added actions.
+            // Return the actions of the announcement or the upgrade first.
             if !self.actions.is_empty() {
                 continue;
             }
@@ -185,7 +185,8 @@ impl<B: Backend, W, R> Replica<B, W, R> {
                 .push_back(Action::CompactLog { up_to: up_to.index }),
             Effect::ReadReady(id) => self.reads.on_confirmed(id, &self.local, &mut self.actions),
             Effect::ReadFailed(id) => self.reads.on_failed(id, &mut self.actions),
-            // All proposals share the same ids. The guards find out what this one was for.
+            // Membership changes, upgrades and writes share the proposal ids. The guards tell them
+            // apart.
             Effect::Outcome(id, outcome) if self.changes.remove(&id) => {
                 self.actions.push_back(Action::Changed { id, outcome });
             }
@@ -200,12 +201,12 @@ impl<B: Backend, W, R> Replica<B, W, R> {
 
     fn on_core_event(&mut self, event: Event) {
         match event {
-            // The core's own event reports it.
+            // Only record the wiped member, because the core's event is already logged.
             Event::PeerReplaced { now, .. } => {
                 self.wiped.on_wiped(now);
             }
-            // This node may not apply them for a long time, so their clients should ask the next
-            // leader.
+            // This node may not apply the open writes for a long time, so their clients should
+            // retry with the next leader.
             Event::DiskStalled {
                 stepped_down: true, ..
             } => self.writes.give_up(Index(u64::MAX), &mut self.actions),
@@ -243,7 +244,7 @@ impl<B: Backend, W, R> Replica<B, W, R> {
 
         self.unapplied.end_round();
         self.backlog.note_stall(self.has_backlog(), &self.local);
-        // A blocked or stalled leader refuses writes, so its clients can renew nothing.
+        // A blocked or stalled leader rejects writes, so its clients cannot renew their leases.
         let refuses_writes = self.backend.status().is_blocked || self.backlog.is_stalled();
         self.machine_clock
             .note_round(self.takes_requests() && !refuses_writes);
@@ -252,13 +253,14 @@ impl<B: Backend, W, R> Replica<B, W, R> {
         None
     }
 
-    /// Whether a round had no time for all entries. Then the next one should follow at once.
+    /// Whether the last round ran out of time to apply entries. Then the next round should follow
+    /// at once.
     #[must_use]
     pub fn has_work_left(&self) -> bool {
         !self.unapplied.is_empty() && !self.backend.status().is_waiting
     }
 
-    /// Answers all open requests.
+    /// Fails all open writes, membership changes and reads.
     fn fail_requests(&mut self) {
         self.writes.stop(&mut self.actions);
         for id in std::mem::take(&mut self.changes) {

@@ -38,7 +38,7 @@ impl<B: Backend, W, R> Replica<B, W, R> {
         }
     }
 
-    /// Encodes a job for the log.
+    /// Encodes a persist job of the core as a batch for the log.
     pub fn log_batch(&mut self, job: PersistJob) -> OwnedBatch {
         let last = job.snapshot.as_ref().map(|snapshot| snapshot.last);
         let mark = last.and_then(|last| self.snapshots.take_mark(last));
@@ -51,7 +51,7 @@ impl<B: Backend, W, R> Replica<B, W, R> {
         let is_only_voter = state.is_some_and(|state| state.claim.is_none())
             && (self.local.raft()).is_some_and(|raft| raft.membership().is_only_voter(member));
 
-        // Damaged files may have the only copy of an entry, even after the claim has ended with
+        // Corrupt files may have the only copy of an entry, even after the claim has ended with
         // another branch. Only a leader is certain to have all committed entries.
         if let Some(state) = state {
             self.has_stored_no_claim = state.claim.is_none();
@@ -67,7 +67,7 @@ impl<B: Backend, W, R> Replica<B, W, R> {
         batch
     }
 
-    /// All jobs up to this one are durable.
+    /// Tells the core that all persist jobs up to `job` are durable.
     pub fn persisted(&mut self, job: JobId) {
         self.backlog.durable(job);
         let Some(core) = self.local.raft_mut() else {
@@ -102,7 +102,7 @@ fn initial_membership(job: &PersistJob) -> Option<Membership> {
     }
 }
 
-/// The fallback that the log has to store before this hard state.
+/// Encodes the fallback metadata that the log must store before it stores `hard_state`.
 pub fn encode_fallback(
     cluster: ClusterId,
     hard_state: HardState,

@@ -1,4 +1,4 @@
-//! Takes the writes and reads of clients, or refuses them if the node as a whole cannot serve them.
+//! Admits the writes and reads of clients, or rejects them if the node cannot serve them.
 
 use bytes::Bytes;
 use raft_core::{Raft, RoleName};
@@ -10,23 +10,24 @@ use crate::parts::writes::refuse_writes;
 use crate::{Backend, Freshness, NotApplied, ReadRequest};
 
 impl<B: Backend, W, R> Replica<B, W, R> {
-    /// Whether to pass the clients' requests in the next round. If not, leave them in their queue.
+    /// Whether the node accepts client requests in the next round. If not, leave them in their
+    /// queue.
     ///
     /// Messages of other nodes must be passed in any case. The core limits how much they can send
-    /// without an answer, and a node that ignores its leader would start an election.
+    /// without a response, and a node that ignores its leader would start an election.
     #[must_use]
     pub fn takes_requests(&self) -> bool {
         !self.has_backlog()
-            // They are refused, which needs no disk either.
+            // During a shutdown, requests are rejected, which needs no disk.
             || self.is_shutting_down()
-            // This may last, and operators need the status to learn why.
+            // A blocked backend or stalled disk may last, and operators need the status to learn
+            // why.
             || self.backend.status().is_blocked
             || self.backlog.is_stalled()
     }
 
     pub(super) fn has_backlog(&self) -> bool {
-        // Any other node writes nothing for a client. It names the leader, and should do so at
-        // once.
+        // Only a leader writes for clients. Other nodes redirect them, and should do so at once.
         if self.local.role() != RoleName::Leader {
             return false;
         }
@@ -37,7 +38,7 @@ impl<B: Backend, W, R> Replica<B, W, R> {
             || backend.is_behind
     }
 
-    /// Passes commands to replicate, in order, each with its waiter.
+    /// Proposes the commands of clients in order, each with its waiter.
     pub fn write(&mut self, mut batch: Vec<(Bytes, W)>) {
         if let Some(why) = self.refusal() {
             return refuse_writes(batch, &why, &mut self.actions);
@@ -61,7 +62,7 @@ impl<B: Backend, W, R> Replica<B, W, R> {
             .admit(batch, &self.addresses, &mut self.local, &mut self.actions);
     }
 
-    /// Why the backend applies no entries, for any client.
+    /// Why the backend is blocked, with keys hidden so that any client may see the message.
     fn why_blocked(&self) -> Problem {
         // The backend shares its state with threads, which may have ended the fault just now.
         let Some(mut problem) = self.backend.report().problems.into_iter().next() else {
@@ -71,7 +72,7 @@ impl<B: Backend, W, R> Replica<B, W, R> {
         problem
     }
 
-    /// Refuses the commands that no node could apply, and returns the others.
+    /// Rejects the commands that no node could apply, and returns the others.
     fn refuse_inapplicable(&mut self, batch: Vec<(Bytes, W)>) -> Vec<(Bytes, W)> {
         let mut others = Vec::new();
         for write in batch {
@@ -85,7 +86,7 @@ impl<B: Backend, W, R> Replica<B, W, R> {
         others
     }
 
-    /// Passes questions to the state machine, each with its waiter.
+    /// Admits the reads of clients, each with its waiter.
     pub fn read(&mut self, batch: Vec<ReadRequest<R>>) {
         if batch.is_empty() {
             return;
@@ -101,7 +102,7 @@ impl<B: Backend, W, R> Replica<B, W, R> {
         {
             return fail_reads(batch, &why, &mut self.actions);
         }
-        // A repair takes too long to wait for it.
+        // A log repair takes too long to wait for, so redirect the reads to the leader.
         if self.local.raft().is_some_and(|raft| raft.claim().is_some()) {
             return fail_reads(batch, &self.not_leader(), &mut self.actions);
         }
@@ -125,7 +126,7 @@ impl<B: Backend, W, R> Replica<B, W, R> {
         );
     }
 
-    /// Whether it is known beforehand that the leader would answer a read sooner.
+    /// Whether this node is a follower that is known to serve reads later than the leader would.
     fn is_unfit_follower(&self) -> bool {
         self.local.role() != RoleName::Leader
             && (self.readability() != Readability::Readable
@@ -133,7 +134,8 @@ impl<B: Backend, W, R> Replica<B, W, R> {
                 || self.local.raft().is_some_and(Raft::is_disk_stalled))
     }
 
-    /// Why the node does not show its own state to clients now, if so. They ask another node then.
+    /// Why the node does not serve reads from its local state now, if so. Clients then ask another
+    /// node.
     pub fn reason_not_to_show(&self) -> Option<NotApplied> {
         let why = match self.readability() {
             Readability::Readable => return None,
@@ -146,7 +148,7 @@ impl<B: Backend, W, R> Replica<B, W, R> {
         Some(not_formed.unwrap_or_else(|| NotApplied::NotNow(why.into())))
     }
 
-    /// Why the node can take no request at all now, if so.
+    /// The error for all requests while the node is stopping or has no cluster. None otherwise.
     pub(super) fn refusal(&self) -> Option<NotApplied> {
         if self.local.stopped || self.is_shutting_down() {
             return Some(NotApplied::Stopping);

@@ -1,4 +1,4 @@
-//! When a snapshot is taken, when one is received, and when one replaces the state.
+//! Takes, receives and installs the snapshots of a replica.
 
 use raft_core::{LogId, MemberId, Snapshot};
 use raft_node_machine::wire::{SnapshotFile, SnapshotHead};
@@ -14,7 +14,7 @@ use crate::wire::SnapshotMessage;
 use crate::{Backend, Fatal, Garbage, NotReceived, SnapshotRequest, WorkerJob, Written};
 
 impl<B: Backend, W, R> Replica<B, W, R> {
-    /// The core wants a snapshot of the present state.
+    /// Handles the core's request for a snapshot of the current state.
     pub(super) fn on_take_snapshot(&mut self, snapshot: Snapshot) {
         assert!(
             snapshot.last.index == self.local.applied,
@@ -39,8 +39,8 @@ impl<B: Backend, W, R> Replica<B, W, R> {
         };
 
         let garbage = self.defragmentation.on_snapshot_begun(self.local.applied);
-        // This is no fault. The core asks again, at the latest when the version has risen. Even
-        // a repair waits: its snapshot would stop each older member that fetches it.
+        // A deferred snapshot is not a fault. The core asks again, at the latest after the version
+        // upgrade. Even a repair waits: its snapshot would stop each older member that fetches it.
         if self.backend.report().defers_snapshots {
             self.upgrade.on_snapshot_deferred();
             return self.end_snapshot(head.snapshot.last, None);
@@ -51,7 +51,7 @@ impl<B: Backend, W, R> Replica<B, W, R> {
         self.take_snapshot(head, garbage);
     }
 
-    /// Lets a snapshot replace the entries of an older version, if that is due.
+    /// Requests compaction of the entries from before a version upgrade, if that is due.
     pub(super) fn compact_old_version(&mut self) {
         let is_stopping = self.is_shutting_down();
         if let Some(up_to) = self.upgrade.take_compaction(is_stopping, &self.local)
@@ -77,7 +77,7 @@ impl<B: Backend, W, R> Replica<B, W, R> {
         backend.take_snapshot(request, &mut context);
     }
 
-    /// The snapshot at `last` is durable in this file, or could not be written.
+    /// Handles the result of taking the snapshot at `last`. `file` is `None` if writing it failed.
     pub fn snapshot_taken(&mut self, last: LogId, file: Option<SnapshotFile>) {
         assert!(
             self.local.is_taking_snapshot,
@@ -88,7 +88,7 @@ impl<B: Backend, W, R> Replica<B, W, R> {
         self.end_snapshot(last, file);
     }
 
-    /// Answers the request for a snapshot, whether that has begun or not.
+    /// Reports the outcome of a requested snapshot to the core, even if writing it never began.
     fn end_snapshot(&mut self, last: LogId, file: Option<SnapshotFile>) {
         if let Some(file) = file {
             self.set_snapshot_interval_factor(file);
@@ -111,8 +111,8 @@ impl<B: Backend, W, R> Replica<B, W, R> {
         }
     }
 
-    /// Begins to replace the state by that of a snapshot. The core lets nothing be applied before
-    /// that is done.
+    /// Begins to restore the state from a received snapshot. The core hands out no entries to apply
+    /// until that is done.
     pub(super) fn on_install_snapshot(&mut self, snapshot: &Snapshot) {
         // The snapshot covers the entries that are not applied yet.
         for last in self.unapplied.clear() {
@@ -135,7 +135,7 @@ impl<B: Backend, W, R> Replica<B, W, R> {
         );
     }
 
-    /// Replaces the state by that of the snapshot at `last`.
+    /// Installs the state that a worker thread has restored from the snapshot at `last`.
     pub fn snapshot_restored(&mut self, last: LogId, state: B::State) {
         if self.local.stopped {
             return;
@@ -154,7 +154,8 @@ impl<B: Backend, W, R> Replica<B, W, R> {
         self.local.applied_term = last.term;
         self.local.hashes.restart(last.index);
 
-        // The results of these commands are not known here.
+        // This node never applies the commands that the snapshot covers, so their outcome is
+        // unknown.
         self.writes.give_up(last.index, &mut self.actions);
         self.reads.on_applied(&self.local, &mut self.actions);
 
@@ -172,15 +173,16 @@ impl<B: Backend, W, R> Replica<B, W, R> {
         set_interval_factor(file, factor_min, &mut self.local);
     }
 
-    /// The file of a snapshot was checked. If it is damaged, the core requests a new one.
+    /// Handles the result of verifying a snapshot file. If it is corrupt, the core requests a new
+    /// one.
     pub fn snapshot_verified(&mut self, file: SnapshotFile, sound: bool) {
         if !sound {
             replace_snapshot(file, &mut self.local);
         }
     }
 
-    /// Passes a message about a snapshot. `from` is the node that the handshake of the connection
-    /// named.
+    /// Handles a snapshot announcement or progress report. `from` is the sender according to the
+    /// connection's handshake.
     pub fn receive_snapshot_message(&mut self, from: MemberId, message: SnapshotMessage) {
         if self.local.stopped || !self.listens_to(from.node) {
             return;
@@ -204,7 +206,7 @@ impl<B: Backend, W, R> Replica<B, W, R> {
         }
     }
 
-    /// Goes on with the snapshot that this node fetches: with its file, and then with its state.
+    /// Advances the transfer of an incoming snapshot: first its file, and then the backend's state.
     pub(super) fn poll_incoming_snapshot(&mut self) {
         if let Some(ended) = self.receiver.poll(&self.local, &mut self.actions) {
             self.on_repair_snapshot(ended);
@@ -231,7 +233,7 @@ impl<B: Backend, W, R> Replica<B, W, R> {
         }
     }
 
-    /// Passes the result of a [`WorkerJob::Write`] or a [`WorkerJob::Finish`].
+    /// Handles the result of a [`WorkerJob::WriteBlocks`] or a [`WorkerJob::FinishSnapshot`].
     pub(super) fn snapshot_written(&mut self, transfer: u64, written: Written) {
         if let Written::Failed { is_full: true, .. } = written {
             self.local.receives_without_space += 1;
@@ -250,7 +252,7 @@ impl<B: Backend, W, R> Replica<B, W, R> {
         }
     }
 
-    /// The snapshot that a repair needs has arrived, or was given up.
+    /// Tells the log repair that its snapshot has arrived, or that the transfer was aborted.
     pub(super) fn on_repair_snapshot(&mut self, received: Result<(), NotReceived>) {
         self.log_repair.on_snapshot(
             received,

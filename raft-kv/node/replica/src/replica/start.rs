@@ -1,4 +1,4 @@
-//! Starts a replica, with an empty data directory or with the content of one.
+//! The settings of a replica, and its start from a new or an existing data directory.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
@@ -32,13 +32,14 @@ pub const REPLACE_AFTER: Duration = Duration::from_secs(15 * 60);
 pub struct ReplicaConfig {
     /// The settings of the core.
     pub core: Config,
-    /// Limit on open writes. More are refused as busy.
+    /// Limit on open writes. More are rejected as busy.
     pub writes_max: usize,
-    /// Limit on open reads. More are refused as busy.
+    /// Limit on open reads. More are rejected as busy.
     pub reads_max: usize,
-    /// While more bytes of entries than this wait for the disk, a leader takes no requests. It must
-    /// be small enough that a slow disk writes them before the core takes it for one that hangs.
-    /// A follower with a database takes no entries while four times as much is not applied.
+    /// Limit on the bytes of entries that wait for the disk, above which a leader accepts no
+    /// requests. It must be small enough that a slow disk writes them before the core considers the
+    /// disk stalled. A follower with a database accepts no entries while four times as much is not
+    /// applied.
     pub backlog_bytes_max: usize,
     /// How long a read waits for the index that it needs, in ticks.
     pub read_wait_ticks: u32,
@@ -49,10 +50,12 @@ pub struct ReplicaConfig {
     /// directory, in ticks. Less than six election timeouts count as six. None to leave that to an
     /// operator.
     pub readmit_after_ticks: Option<u64>,
-    /// The shortest time between two entries with which a leader lets all members hash their
-    /// states, in ticks. None for a backend without sessions, which could not apply them.
+    /// The minimum interval between divergence checks, in ticks. For each check, the leader appends
+    /// an entry that makes all members hash their states. None for a backend without sessions,
+    /// which could not apply such entries.
     pub compare_ticks: Option<u64>,
-    /// The code of the application. With it, the node compares a replay with its earlier outputs.
+    /// Identifies the build of the application. If set, the node compares the outputs of a log
+    /// replay with the outputs that it recorded earlier.
     pub build: Option<Build>,
     /// The limits of fetching data from other members.
     pub fetch: FetchConfig,
@@ -88,7 +91,7 @@ impl ReplicaConfig {
 pub struct Start {
     /// The node, with the incarnation of its data directory.
     pub member: MemberId,
-    /// The number of this start.
+    /// The boot number, which rises with each start on the same data directory.
     pub boot: Boot,
     /// How the node gets into a cluster. Used only while its data directory belongs to none.
     pub origin: Origin,
@@ -99,23 +102,23 @@ pub struct Start {
 /// How a node with a new data directory gets into a cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Origin {
-    /// It bootstraps a cluster with these nodes.
+    /// Bootstrap a new cluster with these initial members.
     Bootstrap(NodeAddresses),
-    /// It bootstraps a cluster with the state of a backup. The state machine must hold that state.
+    /// Bootstrap a new cluster from a backup. The state machine must hold the backup's state.
     Restore {
         /// The nodes of the new cluster.
         initial_members: NodeAddresses,
         /// The restored state.
         restored: RestoredState,
     },
-    /// It waits until the leader of a cluster adds it.
+    /// Wait until the leader of an existing cluster adds this node.
     Join,
 }
 
 /// The content of the data directory of a node that belongs to a cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FormedDisk {
-    /// The cluster.
+    /// The id of the cluster that the data directory belongs to.
     pub cluster: ClusterId,
     /// The first membership of the cluster. None on a node that was added and has not received it
     /// yet.
@@ -132,15 +135,15 @@ pub struct FormedDisk {
     pub last: Index,
     /// All memberships in the log, in order.
     pub memberships: Vec<(LogId, Membership)>,
-    /// The newest membership that was known to be committed, with its index. After damage, the log
-    /// may lack it.
+    /// The newest membership that was known to be committed, with its index. After corruption, the
+    /// log may lack it.
     pub recorded_members: Option<(Index, Membership)>,
     /// The hashes of the outputs before this start.
     pub recorded_outputs: Option<RecordedOutputs>,
 }
 
 impl FormedDisk {
-    /// Whether the log contains this entry.
+    /// Whether the log contains an entry with this index and term.
     pub(crate) fn has_entry(&self, id: LogId) -> bool {
         let start = self
             .term_starts
@@ -205,7 +208,7 @@ impl<B: Backend, W, R> Replica<B, W, R> {
     /// Starts a replica. `backend` must be empty, or hold the state of the snapshot in `start`.
     ///
     /// # Errors
-    /// As [`ReplicaError`] lists them.
+    /// If the settings are invalid, or the data directory is inconsistent.
     pub fn start(config: ReplicaConfig, start: Start, backend: B) -> Result<Self, ReplicaError> {
         config.core.validate()?;
         let Start {
@@ -231,7 +234,7 @@ impl<B: Backend, W, R> Replica<B, W, R> {
         let recorded = disk.as_ref().and_then(|disk| disk.recorded_members.clone());
 
         let phase = match (disk, origin) {
-            // The cluster in the log counts, whatever the settings say.
+            // The cluster in the data directory takes precedence over the settings.
             (Some(disk), _) => {
                 identity.cluster = disk.cluster;
                 addresses = known_addresses(&disk);
@@ -289,7 +292,7 @@ impl<B: Backend, W, R> Replica<B, W, R> {
         announce_members(at, &snapshot.membership, &mut self.actions);
     }
 
-    /// `backend` has the state of `snapshot`.
+    /// Creates the replica and its components. `backend` must hold the state of `snapshot`.
     fn new(local: LocalNode, backend: B, snapshot: Option<SnapshotFile>) -> Self {
         let was_damaged = local.raft().and_then(Raft::claim).is_some();
         Self {
@@ -348,7 +351,7 @@ fn recover(config: Config, identity: Identity, disk: FormedDisk) -> Result<Membe
         });
     }
 
-    // If there is a leader, it has connected by then.
+    // Start an election early: a live leader would connect within two heartbeats.
     let soon = 2 * config.heartbeat_ticks;
     let mut core = Raft::recover_from_summary(
         config,

@@ -1,4 +1,4 @@
-//! What a replica tells about itself.
+//! The accessors for a replica's status: role, leader, members, versions and problems.
 
 use raft_core::{Identity, Index, MemberId, NodeId, Raft, Status};
 use raft_node_protocol::release::Release;
@@ -18,7 +18,7 @@ impl<B: Backend, W, R> Replica<B, W, R> {
         self.local.identity
     }
 
-    /// What every reply contains.
+    /// A summary of the node's Raft state, for the header of every response.
     #[must_use]
     pub fn view(&self) -> View {
         View {
@@ -34,7 +34,7 @@ impl<B: Backend, W, R> Replica<B, W, R> {
         }
     }
 
-    /// What the node waits for; none once the cluster is formed.
+    /// Why the node has not joined a cluster yet. None once the cluster is formed.
     #[must_use]
     pub fn waits_for(&self) -> Option<Problem> {
         match &self.local.phase {
@@ -51,13 +51,13 @@ impl<B: Backend, W, R> Replica<B, W, R> {
         matches!(self.local.phase, Phase::Forming(_))
     }
 
-    /// The number of requests without an answer.
+    /// The number of writes and reads that have not completed yet.
     #[must_use]
     pub fn open_requests(&self) -> usize {
         self.writes.len() + self.reads.len()
     }
 
-    /// The core; none until the cluster is formed.
+    /// The Raft core. None until the cluster is formed.
     #[must_use]
     pub fn raft(&self) -> Option<&Raft> {
         self.local.raft()
@@ -75,7 +75,8 @@ impl<B: Backend, W, R> Replica<B, W, R> {
         self.addresses.leader(&self.local)
     }
 
-    /// Names the leader, for a request that only the leader can carry out.
+    /// The error that redirects a client to the leader, for a request that only the leader can
+    /// serve.
     #[must_use]
     pub fn not_leader(&self) -> NotApplied {
         self.addresses.not_leader(&self.local)
@@ -87,24 +88,24 @@ impl<B: Backend, W, R> Replica<B, W, R> {
         self.addresses.member_addresses()
     }
 
-    /// Whether a node was a member, as far as this node knows, and is none now.
+    /// Whether a node was removed from the membership, as far as this node knows.
     #[must_use]
     pub fn is_former_member(&self, node: NodeId) -> bool {
         self.addresses.is_former_member(node)
     }
 
-    /// Whether the messages of a node count.
+    /// Whether this node processes the messages of `node`, instead of ignoring them.
     #[must_use]
     pub fn listens_to(&self, node: NodeId) -> bool {
         strangers::listens_to(node, &self.addresses, &self.local)
     }
 
-    /// Members that came back with another data directory than the membership has, as they are now.
+    /// The members that came back with a new data directory, with their new incarnations.
     pub fn wiped(&self) -> impl Iterator<Item = MemberId> {
         self.wiped.list(&self.local)
     }
 
-    /// Whether the node shows its own state to clients.
+    /// Whether the node may serve reads from its local state.
     #[must_use]
     pub fn readability(&self) -> Readability {
         self.progress.readability(&self.local)
@@ -116,13 +117,13 @@ impl<B: Backend, W, R> Replica<B, W, R> {
         self.progress.has_caught_up()
     }
 
-    /// What the last attempt to repair the log could not find. None while there is a leader.
+    /// The data that the last attempt at a log repair could not find. None while there is a leader.
     #[must_use]
     pub fn not_found(&self) -> Option<&NotFound> {
         self.log_repair.not_found()
     }
 
-    /// How this node differs from other members, if it does.
+    /// The divergence between this node and other members, if one was detected.
     #[must_use]
     pub fn divergence(&self) -> Option<&Divergence> {
         self.comparisons.divergence()
@@ -146,7 +147,8 @@ impl<B: Backend, W, R> Replica<B, W, R> {
         self.comparisons.is_comparable(&self.local)
     }
 
-    /// What is wrong with the state: in its files, or compared with other members.
+    /// The problems of the replicated state: faults of the backend, deferred snapshots and
+    /// divergence.
     #[must_use]
     pub fn state_problems(&self) -> Vec<Problem> {
         let mut problems = self.backend.report().problems;
@@ -161,15 +163,15 @@ impl<B: Backend, W, R> Replica<B, W, R> {
         self.upgrade.release()
     }
 
-    /// Whether the log may contain an entry that raises the version and is not applied yet. Only
+    /// Whether the log may contain an entry that upgrades the version and is not applied yet. Only
     /// for a leader.
     #[must_use]
     pub fn is_raising(&self) -> bool {
         self.upgrade.is_raising(&self.local)
     }
 
-    /// Why a version in force is lower than this node supports, in words. None if it is not, or if
-    /// this node does not lead.
+    /// Explains why a version in force is lower than this node supports. None if both are up to
+    /// date, or if this node is not the leader.
     #[must_use]
     pub fn holds_version_back(&self) -> Option<String> {
         self.upgrade
@@ -194,12 +196,13 @@ impl<B: Backend, W, R> Replica<B, W, R> {
         self.local.sleep_ticks_max()
     }
 
-    /// After how many ticks without progress a disk counts as hanging.
+    /// The number of ticks without progress after which a disk counts as stalled.
     pub fn disk_stall_ticks(&self) -> u32 {
         self.local.config.core.disk_stall_ticks
     }
 
-    /// Whether this node is a voter by a membership that damage has removed from its log.
+    /// Whether this node is a voter according to a membership that corruption has removed from its
+    /// log.
     pub fn is_voter_by_lost_membership(&self) -> bool {
         let lost = self.local.lost_membership();
         lost.is_some_and(|membership| membership.is_voter(self.local.me()))

@@ -1,4 +1,5 @@
-//! The time in a replica. It has no clock: the caller passes the time since the node started.
+//! Ticks, wake-up deadlines and graceful shutdown. A replica has no clock: the caller passes the
+//! time since the node started.
 
 use std::time::Duration;
 
@@ -12,8 +13,8 @@ use crate::parts::shutdown::{SNAPSHOT_GRACE, Shutdown};
 use crate::ticks::{tick_times, ticks_in};
 
 impl<B: Backend, W, R> Replica<B, W, R> {
-    /// Passes the time since the node started, and returns how many ticks have passed since the
-    /// last call.
+    /// Advances the clock to `now`, the time since the node started, and returns how many ticks
+    /// have passed since the last call.
     ///
     /// Pass everything that has arrived first: after a pause, a node must hear its leader before it
     /// decides that there is none.
@@ -71,10 +72,10 @@ impl<B: Backend, W, R> Replica<B, W, R> {
         others.into_iter().flatten().fold(tick_at, Duration::min)
     }
 
-    /// Ticks until a tick does anything by itself.
+    /// The ticks until the earliest timer of the core or a component expires.
     fn ticks_until_deadline(&self) -> u32 {
         let local = &self.local;
-        // The next tick may permit the next request.
+        // A throttled download may send its next request at the next tick.
         let until_request = if self.requester.is_throttled() {
             1
         } else {
@@ -92,12 +93,12 @@ impl<B: Backend, W, R> Replica<B, W, R> {
             .min(until_request)
     }
 
-    /// Sets how much this process has recently been kept from running.
+    /// Sets how long this process has recently waited for a CPU.
     pub fn set_processor_wait(&mut self, wait: ProcessorWait) {
         self.delays.set_processor_wait(wait);
     }
 
-    /// Begins the shutdown. From now on, new requests are refused. `now` is as in
+    /// Begins the shutdown. From now on, new requests are rejected. `now` is as in
     /// [`Replica::advance`].
     pub fn begin_shutdown(&mut self, now: Duration) {
         if !self.is_shutting_down() {
@@ -110,7 +111,8 @@ impl<B: Backend, W, R> Replica<B, W, R> {
         }
     }
 
-    /// Whether the snapshot of a new version is still to come. A shutdown waits up to 3 s for it.
+    /// Whether the snapshot after a version upgrade is still pending. A shutdown waits up to 3 s
+    /// for it.
     #[must_use]
     pub fn awaits_upgrade_snapshot(&self) -> bool {
         self.upgrade.awaits_snapshot(&self.local)
@@ -122,13 +124,13 @@ impl<B: Backend, W, R> Replica<B, W, R> {
         self.shutdown.is_some()
     }
 
-    /// Whether the node can stop now: every request is answered and another node leads, or the time
-    /// for that is over. Then call [`Replica::stop`], carry out the last actions, and close the
-    /// log.
+    /// Whether the node can stop now: every request has completed and another node leads, or the
+    /// shutdown deadline has passed. Then call [`Replica::stop`], carry out the last actions, and
+    /// close the log.
     #[must_use]
     pub fn can_stop(&self, now: Duration) -> bool {
         self.shutdown.is_some_and(|shutdown| {
-            // The next release may be unable to read anything older than this snapshot.
+            // The next release may be unable to read anything older than the upgrade's snapshot.
             let has_work = self.awaits_upgrade_snapshot()
                 || self.open_requests() > 0
                 || awaits_last_outputs(&self.local);

@@ -10,30 +10,30 @@ use serde::{Deserialize, Serialize};
 /// A message about a snapshot that a follower needs.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum SnapshotMessage {
-    /// From the leader, again and again.
+    /// The leader tells a follower to fetch a snapshot. It repeats this message periodically.
     Announce {
-        /// The snapshot.
+        /// The snapshot to fetch.
         file: SnapshotFile,
         /// The leader's term.
         term: Term,
         /// Other members that probably have the snapshot or its parts.
         sources: Vec<MemberId>,
     },
-    /// To the leader, after each announcement and at the end.
+    /// The follower reports its progress to the leader, after each announcement and at the end.
     Progress {
-        /// As in the announcement.
+        /// The announced snapshot.
         file: SnapshotFile,
-        /// How far the follower is.
+        /// The state of the follower's download.
         progress: SnapshotProgress,
     },
 }
 
-/// How far a follower is with an announced snapshot.
+/// A follower's progress in fetching an announced snapshot.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum SnapshotProgress {
-    /// It is fetching the snapshot.
+    /// The follower is fetching the snapshot.
     Fetching {
-        /// The number of blocks that it has stored.
+        /// The number of blocks that the follower has stored.
         blocks: u64,
     },
     /// The snapshot and its parts are durable, or the follower has all its entries.
@@ -46,7 +46,7 @@ pub enum SnapshotProgress {
     NotStored,
 }
 
-/// What follows the file in a message.
+/// The packed fields of a snapshot message, which follow the id of the file.
 #[derive(Serialize, Deserialize)]
 enum Rest {
     Announce {
@@ -63,7 +63,7 @@ struct Source {
     incarnation: u64,
 }
 
-/// Encodes a message as the body of a frame.
+/// Encodes a snapshot message as the body of a frame.
 #[must_use]
 pub fn encode_snapshot_message(message: &SnapshotMessage) -> Bytes {
     let (file, rest) = match message {
@@ -91,10 +91,10 @@ pub fn encode_snapshot_message(message: &SnapshotMessage) -> Bytes {
     append(out, &rest).into()
 }
 
-/// Decodes a message.
+/// Decodes a snapshot message.
 ///
 /// # Errors
-/// What is wrong with the bytes.
+/// If the bytes are not a valid snapshot message.
 pub fn decode_snapshot_message(body: Bytes) -> Result<SnapshotMessage, DecodeError> {
     let what = "snapshot message";
     let mut reader = Reader::new(what, body)?;

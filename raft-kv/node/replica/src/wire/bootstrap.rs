@@ -1,4 +1,4 @@
-//! Messages that bootstrap a cluster.
+//! Encodes and decodes the messages that bootstrap a cluster.
 
 use bytes::{BufMut, Bytes};
 use raft_core::{ClusterId, Incarnation, MemberId, NodeId};
@@ -43,16 +43,17 @@ pub fn encode_bootstrap(message: &BootstrapMessage) -> Bytes {
                 put_file(&mut out, &restored.file);
             }
 
-            let known = hello.known.iter();
             let hello = PackedHello {
                 node: hello.from.node.0,
                 incarnation: hello.from.incarnation.0,
                 initial_members: PackedAddresses::new(&hello.initial_members),
-                known: known
+                known: hello
+                    .known
+                    .iter()
                     .map(|(node, incarnation)| (node.0, incarnation.0))
                     .collect(),
             };
-            // Last, because the decoder of this part accepts no bytes after it.
+            // The packed fields come last, because their decoder accepts no trailing bytes.
             out = append(out, &hello);
         }
         BootstrapMessage::Formed(formed) => {
@@ -69,7 +70,7 @@ pub fn encode_bootstrap(message: &BootstrapMessage) -> Bytes {
 /// Decodes a bootstrap message.
 ///
 /// # Errors
-/// What is wrong with the bytes.
+/// If the bytes are not a valid bootstrap message.
 pub fn decode_bootstrap(body: Bytes) -> Result<BootstrapMessage, DecodeError> {
     let mut reader = Reader::new(WHAT, body)?;
     let kind = reader.u8()?;

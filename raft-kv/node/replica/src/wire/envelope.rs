@@ -1,7 +1,9 @@
-//! Messages between members. A fixed header is followed by a few numbers or by log entries.
+//! Encodes and decodes Raft messages. A fixed header is followed by a few numbers or by log
+//! entries.
 //!
-//! An append has a table with a row for each entry, followed by all payloads. So the header and the
-//! table are in one buffer. Payloads are sent from the log, and received into it, without a copy.
+//! An `AppendEntries` has a table with a row for each entry, followed by all payloads. So the
+//! header and the table are in one buffer. Payloads are sent from the log, and received into it,
+//! without a copy.
 
 use bytes::{BufMut, Bytes};
 use raft_core::{
@@ -48,7 +50,7 @@ const CONFLICT_WITH_CLAIM: u8 = 3;
 /// are shared, not copied.
 ///
 /// # Panics
-/// If an append has more than [`ENTRIES_MAX`] entries, because the core's
+/// If an `AppendEntries` has more than [`ENTRIES_MAX`] entries, because the core's
 /// `batch_bytes_max` is too large.
 #[must_use]
 pub fn encode_envelope(envelope: &Envelope) -> Vec<Bytes> {
@@ -91,7 +93,7 @@ pub fn encode_envelope(envelope: &Envelope) -> Vec<Bytes> {
         Message::AppendResponse { result, .. } => put_append_result(&mut out, result),
         Message::ReadRequest { .. } | Message::SurveyRequest { .. } => {}
         Message::SurveyResponse { report, .. } => put_log_report(&mut out, report),
-        Message::ReadResponse { index, .. } => put_optional(&mut out, index.map(|it| it.0)),
+        Message::ReadResponse { index, .. } => put_optional(&mut out, index.map(|index| index.0)),
         Message::SnapshotRequest { snapshot, .. } => {
             put_log_id(&mut out, snapshot.last);
             put_log_id(&mut out, snapshot.membership_at);
@@ -169,8 +171,12 @@ fn body_bytes(message: &Message) -> usize {
         return APPEND_BYTES;
     };
     let row = |entry: &Entry| {
-        let payload = Some(entry.payload.len_bytes()).filter(|&bytes| bytes < SHARE_BYTES_MIN);
-        ROW_BYTES + payload.unwrap_or(0)
+        let payload_bytes = entry.payload.len_bytes();
+        if payload_bytes < SHARE_BYTES_MIN {
+            ROW_BYTES + payload_bytes
+        } else {
+            ROW_BYTES
+        }
     };
     APPEND_BYTES + entries.iter().map(row).sum::<usize>()
 }
@@ -193,14 +199,14 @@ fn put_entries(mut out: Vec<u8>, entries: &[Entry]) -> Vec<Bytes> {
         let (kind, bytes) = match &entry.payload {
             Payload::Command(bytes) => (PAYLOAD_COMMAND, bytes.len()),
             Payload::Noop => (PAYLOAD_NOOP, 0),
-            // It is encoded again below. Memberships are rare.
+            // The membership is encoded twice, here for its length. Memberships are rare.
             Payload::Membership(_) => (PAYLOAD_MEMBERSHIP, encode_payload(&entry.payload).1.len()),
         };
         out.put_u8(kind);
         out.put_u32_le(length(bytes));
     }
 
-    // After the table, because large payloads become chunks of their own.
+    // The payloads follow the table, because large payloads become chunks of their own.
     let mut chunks = Chunks::begin(out);
     for entry in entries {
         match &entry.payload {
@@ -213,13 +219,13 @@ fn put_entries(mut out: Vec<u8>, entries: &[Entry]) -> Vec<Bytes> {
 }
 
 fn length(length: usize) -> u32 {
-    u32::try_from(length).expect("a payload of 4 GiB is refused long before it is replicated")
+    u32::try_from(length).expect("a payload of 4 GiB is rejected long before it is replicated")
 }
 
 /// Decodes a message between members. Payloads share the memory of `body`.
 ///
 /// # Errors
-/// What is wrong with the bytes. The core checks whether the fields are consistent.
+/// If the bytes are not a valid envelope. The core checks whether the fields are consistent.
 pub fn decode_envelope(body: Bytes) -> Result<Envelope, DecodeError> {
     let mut reader = Reader::new(WHAT, body)?;
     let kind = reader.u8()?;
@@ -349,7 +355,7 @@ fn read_optional(reader: &mut Reader) -> Result<Option<u64>, DecodeError> {
     match (reader.bool()?, reader.u64()?) {
         (true, number) => Ok(Some(number)),
         (false, 0) => Ok(None),
-        // Only one encoding is valid for each message.
+        // An absent number must be 0, so that each message has only one valid encoding.
         (false, _) => Err(reader.malformed("it has a number that it marks as absent")),
     }
 }
@@ -380,7 +386,7 @@ fn put_delays(out: &mut Vec<u8>, delays: Delays) {
 fn read_delays(reader: &mut Reader) -> Result<Delays, DecodeError> {
     let is_measured = reader.bool()?;
     let sync_micros = reader.u32()?;
-    // Only one encoding is valid for each message.
+    // An unmeasured time must be 0, so that each message has only one valid encoding.
     if !is_measured && sync_micros != 0 {
         return Err(reader.malformed("it has the time of a sync that was not measured"));
     }
@@ -430,7 +436,7 @@ fn read_entries(reader: &mut Reader) -> Result<Vec<Entry>, DecodeError> {
     }
 
     let mut rows = Reader::part(WHAT, reader.take(count * ROW_BYTES)?);
-    // The table of this length has arrived, so the count is not just a claim.
+    // The whole table has arrived, so a forged count cannot cause a large allocation.
     let mut entries = Vec::with_capacity(count);
     while rows.remaining() > 0 {
         let id = read_log_id(&mut rows)?;

@@ -13,19 +13,19 @@ pub struct BlockId {
     pub minor: u32,
 }
 
-/// Tells a request from all other requests of its node.
+/// Identifies a fetch request among all requests of its node, also across restarts.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct FetchRequestId {
     /// The boot number of the node.
     pub boot: u64,
-    /// The number of its requests since that boot.
+    /// The number of requests that the node has sent since that boot.
     pub number: u64,
 }
 
 /// Asks for blocks of an object.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct FetchRequest {
-    /// The response repeats it.
+    /// The id of the request, which the response repeats.
     pub id: FetchRequestId,
     /// The name of the object.
     #[serde(with = "packed::shared")]
@@ -33,33 +33,33 @@ pub struct FetchRequest {
     /// At most [`LIST_MAX`] blocks, in the order in which the sender needs them.
     #[serde(deserialize_with = "packed::list")]
     pub blocks: Vec<BlockId>,
-    /// The response ends with the block that reaches this size.
+    /// The size limit of the response, which ends with the block that reaches this size.
     pub bytes_max: u32,
 }
 
-/// Answers a [`FetchRequest`].
+/// The response to a [`FetchRequest`].
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct FetchResponse {
-    /// As in the request.
+    /// The id of the request.
     pub id: FetchRequestId,
     /// The last entry that the sender has applied. It tells a block that the sender no longer
     /// needs from one that it does not have yet.
     pub applied: u64,
-    /// The first of the requested blocks, each with its checksum, or marked as missing.
+    /// A prefix of the requested blocks, each with its checksum, or marked as missing.
     #[serde(with = "packed::shared")]
     pub blocks: Bytes,
 }
 
-/// A message of the protocol that moves data between members.
+/// A message of the fetch protocol, which moves data between members.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum FetchMessage {
-    /// From the member that lacks the blocks.
+    /// Sent by the member that lacks the blocks.
     Request(FetchRequest),
-    /// To that member.
+    /// Sent back to the member that requested the blocks.
     Response(FetchResponse),
 }
 
-/// Encodes a message as the body of a frame, in chunks. The blocks are shared, not copied.
+/// Encodes a fetch message as the body of a frame, in chunks. The blocks are shared, not copied.
 #[must_use]
 pub fn encode_fetch(message: &FetchMessage) -> Vec<Bytes> {
     let mut out = buffer::open();
@@ -67,10 +67,10 @@ pub fn encode_fetch(message: &FetchMessage) -> Vec<Bytes> {
     packed::pack(out, message)
 }
 
-/// Decodes a message.
+/// Decodes a fetch message.
 ///
 /// # Errors
-/// What is wrong with the bytes.
+/// If the bytes are not a valid fetch message.
 pub fn decode_fetch(body: Bytes) -> Result<FetchMessage, DecodeError> {
     let what = "fetch message";
     packed::unpack(what, &Reader::new(what, body)?.rest_taken(), LIST_MAX)

@@ -1,5 +1,5 @@
-//! The message with which members compare their outputs and states, and the record with which a
-//! node compares its outputs after a restart.
+//! The encodings for divergence checks: the hash report that members exchange, and the output
+//! hashes that a node records to check its replay after a restart.
 
 use bytes::Bytes;
 use raft_node_machine::hash::Build;
@@ -7,21 +7,24 @@ use raft_node_protocol::wire::packed::{self, append, unpack};
 use raft_node_protocol::wire::{DecodeError, Reader, VERSION};
 use serde::{Deserialize, Serialize};
 
-/// The most hashes in a report.
+/// Limit on the number of hashes in a report.
 const HASHES_MAX: usize = 256;
 
-/// The recent hashes of a member. Each has the index of its entry, in ascending order.
+/// A member's recent hashes, for the divergence check. Each hash is paired with the index of its
+/// entry, in ascending order.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct HashReport {
-    /// Changes whenever the sender has something new for the receiver.
+    /// The version of this report. It changes whenever the sender has something new for the
+    /// receiver.
     pub stamp: u64,
-    /// The stamp of the last report in the other direction.
+    /// The stamp of the last report that the sender has received from the receiver.
     pub heard: Option<u64>,
-    /// Whether the sender lacks such a confirmation of its present stamp.
+    /// Whether the receiver has not acknowledged the sender's current stamp yet.
     pub wants_reply: bool,
-    /// Only hashes of the same format can be compared.
+    /// The format of the hashes. Only hashes of the same format can be compared.
     pub format: u64,
-    /// Changes when the sender starts, and when its state is replaced.
+    /// The id of the sender's series of hashes. It changes when the sender starts, and when its
+    /// state is replaced.
     pub run: u64,
     /// Sums of the hashes of all outputs in this run.
     #[serde(deserialize_with = "packed::list")]
@@ -29,37 +32,37 @@ pub struct HashReport {
     /// Hashes of the whole state.
     #[serde(deserialize_with = "packed::list")]
     pub states: Vec<(u64, u64)>,
-    /// How the sender and the receiver differ.
+    /// The known divergence between the sender and the receiver.
     pub difference: Option<Difference>,
     /// The last entry of the database that the sender has copied from another member; 0 for none.
     pub copied_at: u64,
 }
 
-/// A difference between two members. Both keep it, so it outlasts the restart of either.
+/// A divergence between two members. Both keep it, so it outlasts the restart of either.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Difference {
-    /// It began after this entry.
+    /// The index after which the divergence began.
     pub after: u64,
-    /// It had begun at this entry.
+    /// The earliest index at which the divergence was observed.
     pub first_seen: u64,
-    /// The newest entry at which it has shown.
+    /// The latest index at which the divergence was observed.
     pub last_seen: u64,
-    /// If outputs have differed: the XOR of the runs of both members at that time.
+    /// The XOR of both members' run ids when their outputs differed. None if only states differed.
     pub outputs_in: Option<u64>,
-    /// One of the two nodes, if a majority agrees with the other one.
+    /// The diverged node, if a majority agrees with the other node of the pair.
     pub outvoted: Option<u64>,
 }
 
-/// Encodes a report as the body of a frame.
+/// Encodes a hash report as the body of a frame.
 #[must_use]
 pub fn encode_hash_report(report: &HashReport) -> Bytes {
     append(vec![VERSION], report).into()
 }
 
-/// Decodes a report.
+/// Decodes a hash report.
 ///
 /// # Errors
-/// What is wrong with the bytes.
+/// If the bytes are truncated or malformed.
 pub fn decode_hash_report(body: Bytes) -> Result<HashReport, DecodeError> {
     let what = "hash report";
     unpack(what, &Reader::new(what, body)?.rest_taken(), HASHES_MAX)
@@ -69,7 +72,7 @@ pub fn decode_hash_report(body: Bytes) -> Result<HashReport, DecodeError> {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct RecordedOutputs {
     pub cluster: [u8; 16],
-    /// The code that has computed the outputs.
+    /// The build of the application that computed the outputs.
     pub build: Build,
     /// The term of the entry of the last sum.
     pub last_term: u64,
@@ -87,7 +90,7 @@ pub fn encode_recorded_outputs(outputs: &RecordedOutputs) -> Vec<u8> {
 /// Decodes the content of the file `outputs`.
 ///
 /// # Errors
-/// What is wrong with the bytes.
+/// If the bytes are truncated or malformed.
 pub fn decode_recorded_outputs(bytes: Bytes) -> Result<RecordedOutputs, DecodeError> {
     let what = "record of outputs";
     unpack(what, &Reader::new(what, bytes)?.rest_taken(), HASHES_MAX)

@@ -1,19 +1,20 @@
-//! What a member can supply for the repair of another one.
+//! The inventory: the entries and snapshots that a member can supply for another member's log
+//! repair.
 
 use bytes::Bytes;
 use raft_node_protocol::wire::{DecodeError, packed};
 use serde::{Deserialize, Serialize};
 
-/// The most runs and snapshots in an inventory, altogether. Half of them fit into a frame.
+/// Limit on the total number of runs and snapshots in an inventory. Half as many fit into a frame.
 pub const INVENTORY_MAX: usize = 1 << 18;
 
-/// The entries and snapshots in a node's files, including the damaged files.
+/// The entries and snapshots in a node's files, including the corrupt files.
 #[derive(Clone, Default, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Inventory {
     /// The readable entries.
     #[serde(deserialize_with = "packed::list")]
     pub runs: Vec<EntryRun>,
-    /// The snapshots. Their files may be damaged.
+    /// The node's snapshots, whose files may be corrupt.
     #[serde(deserialize_with = "packed::list")]
     pub snapshots: Vec<ListedSnapshot>,
 }
@@ -21,9 +22,9 @@ pub struct Inventory {
 /// A [`SnapshotFile`](raft_node_machine::wire::SnapshotFile) in an inventory.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct ListedSnapshot {
-    /// The index of its last entry.
+    /// The index of the snapshot's last entry.
     pub index: u64,
-    /// The term of that entry.
+    /// The term of the snapshot's last entry.
     pub term: u64,
     /// The size of the file.
     pub bytes: u64,
@@ -40,7 +41,7 @@ pub struct EntryRun {
     pub first: u64,
     /// The index of the last entry.
     pub last: u64,
-    /// The term of the entry before the first, if that is another one.
+    /// The term of the entry before `first`, if it differs from the run's term.
     pub term_before: Option<u64>,
 }
 
@@ -53,7 +54,7 @@ pub fn encode_inventory(inventory: &Inventory) -> Bytes {
 /// Decodes an inventory.
 ///
 /// # Errors
-/// What is wrong with the bytes.
+/// If the bytes are not a valid inventory.
 pub fn decode_inventory(bytes: &Bytes) -> Result<Inventory, DecodeError> {
     let what = "inventory";
     let inventory: Inventory = packed::unpack(what, bytes, INVENTORY_MAX)?;

@@ -40,7 +40,7 @@ pub fn encode_metadata(metadata: &Metadata) -> Bytes {
 /// Decodes the metadata of a log.
 ///
 /// # Errors
-/// What is wrong with the bytes.
+/// If the bytes are truncated or malformed.
 pub fn decode_metadata(bytes: Bytes) -> Result<Metadata, DecodeError> {
     let mut reader = Reader::new("metadata", bytes)?;
     let voted = reader.bool()?;
@@ -55,7 +55,8 @@ pub fn decode_metadata(bytes: Bytes) -> Result<Metadata, DecodeError> {
         incarnation: Incarnation(reader.u64()?),
     };
 
-    // The encoder never writes this. Ignoring a vote could let the node vote twice in a term.
+    // The encoder never writes a vote without its flag. Ignoring a vote could let the node vote
+    // twice in a term.
     if !voted && (vote.node.0, vote.incarnation.0) != (0, 0) {
         return Err(reader.malformed("it contains a vote, but is marked as having none"));
     }
@@ -91,7 +92,7 @@ pub fn encode_fallback(fallback: &Fallback) -> Bytes {
 /// Decodes the fallback of a log.
 ///
 /// # Errors
-/// What is wrong with the bytes.
+/// If the bytes are truncated or malformed.
 pub fn decode_fallback(bytes: Bytes) -> Result<Fallback, DecodeError> {
     let is_only_voter = Reader::new("fallback", bytes.clone())?.bool()?;
     Ok(Fallback {
@@ -116,7 +117,7 @@ pub fn encode_identity(identity: &DirectoryIdentity) -> Bytes {
 /// Decodes the identity of a data directory.
 ///
 /// # Errors
-/// What is wrong with the bytes.
+/// If the bytes are truncated or malformed.
 pub fn decode_identity(bytes: Bytes) -> Result<DirectoryIdentity, DecodeError> {
     let mut reader = Reader::with_version("directory identity", DATA_VERSION, bytes)?;
     let restored = reader.bool()?;
@@ -133,11 +134,11 @@ pub fn decode_identity(bytes: Bytes) -> Result<DirectoryIdentity, DecodeError> {
     Ok(identity)
 }
 
-/// What a node says about itself in the application's part of the handshake.
+/// A node's release, address and process id, which it sends in the handshake of a connection.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct NodeInfo {
     pub release: Release,
-    /// Where the node believes that others reach it. It may be empty.
+    /// The address at which the node expects others to reach it. It may be empty.
     pub address: String,
     /// A random number for each start, which tells a node from a copy of its data directory.
     /// Releases up to 0.2.0 send none.
@@ -154,13 +155,16 @@ pub fn encode_node_info(info: &NodeInfo) -> Bytes {
     let mut out = Vec::with_capacity(15 + name.len() + address.len());
     out.put_u8(VERSION);
     out.put_u16_le(release.version_max);
-    // The length is at most 64.
+    // `clip` has limited the name to 64 bytes.
     out.put_u8(u8::try_from(name.len()).unwrap_or(0));
     out.put_slice(name.as_bytes());
 
-    // Do not truncate an address: it would be another one.
-    let address = Some(address).filter(|address| address.len() <= ADDRESS_BYTES_MAX);
-    let address = address.unwrap_or_default();
+    // Omit an address that is too long, because a truncated address would be a wrong one.
+    let address = if address.len() <= ADDRESS_BYTES_MAX {
+        address
+    } else {
+        ""
+    };
     out.put_u16_le(u16::try_from(address.len()).unwrap_or(0));
     out.put_slice(address.as_bytes());
 
@@ -175,7 +179,7 @@ pub fn encode_node_info(info: &NodeInfo) -> Bytes {
 /// every version is accepted, and additional fields are ignored.
 ///
 /// # Errors
-/// What is wrong with the bytes.
+/// If the bytes are truncated or malformed.
 pub fn decode_node_info(bytes: Bytes) -> Result<NodeInfo, DecodeError> {
     let mut reader = Reader::part("node information", bytes);
     reader.u8()?;
@@ -188,7 +192,7 @@ pub fn decode_node_info(bytes: Bytes) -> Result<NodeInfo, DecodeError> {
     let name = String::from_utf8_lossy(&name);
     let name: String = name.chars().filter(|c| !c.is_control()).collect();
 
-    // An invalid address counts as none.
+    // Treat an invalid address as empty.
     let length = usize::from(reader.u16()?);
     let address = reader.take(length)?;
     let address = match std::str::from_utf8(&address) {
@@ -197,7 +201,7 @@ pub fn decode_node_info(bytes: Bytes) -> Result<NodeInfo, DecodeError> {
     };
 
     let mut release = Release::new(release::clip(&name), version_max);
-    // Release 0.1.0 sends nothing more.
+    // Release 0.1.0 sends nothing after the address.
     release.toolkit_version_max = reader.u8().unwrap_or(FormatVersions::FIRST.toolkit);
     Ok(NodeInfo {
         release,

@@ -43,8 +43,8 @@ pub use metadata::{
 pub use peer_message::PeerMessage;
 pub use standby::{Countdown, MemberContext, PingMessage, decode_ping, encode_ping};
 
-/// The most entries in one append. The core's `batch_bytes_max` counts at least 32 bytes for each
-/// entry, so with up to 4 MiB it never exceeds this.
+/// Limit on the entries in one `AppendEntries`. The core's `batch_bytes_max` counts at least 32
+/// bytes for each entry, so with up to 4 MiB it never exceeds this.
 pub const ENTRIES_MAX: usize = 1 << 17;
 
 /// The metadata that a node stores in its log.
@@ -57,19 +57,20 @@ pub struct Metadata {
     pub hard_state: HardState,
 }
 
-/// What a node needs to start if the end of its log is damaged. The log stores it apart.
+/// The metadata with which a node starts if the end of its log is corrupt. The log stores it
+/// separately.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Fallback {
     /// The metadata, with [`HardState::fallback`].
     pub metadata: Metadata,
-    /// Whether no other node can lead, and send this one what it has lost.
+    /// Whether this node is the only voter, so that no other leader could resend its lost entries.
     pub is_only_voter: bool,
 }
 
 /// The identity of a data directory.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct DirectoryIdentity {
-    /// The node.
+    /// The id of the node that owns the directory.
     pub node: NodeId,
     /// The incarnation, which was drawn when the directory was created.
     pub incarnation: Incarnation,
@@ -83,13 +84,13 @@ pub struct DirectoryIdentity {
 /// A message about the bootstrap of a cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum BootstrapMessage {
-    /// From a node that has not joined a cluster yet.
+    /// Sent by a node that has not joined a cluster yet.
     Hello(Hello),
-    /// From a member of a cluster.
+    /// Sent by a member of an existing cluster, to announce its membership.
     Formed(Formed),
 }
 
-/// What a node sends to every other initial member until the cluster exists.
+/// The bootstrap message that a node sends to every other initial member until the cluster exists.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Hello {
     /// The sender.
@@ -103,7 +104,8 @@ pub struct Hello {
     pub known: BTreeMap<NodeId, Incarnation>,
 }
 
-/// The answer of a node whose cluster already exists.
+/// Describes an existing cluster. A member sends it in response to a hello, or to announce the
+/// membership.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Formed {
     /// The cluster's id, which is the hash of `initial_membership`.

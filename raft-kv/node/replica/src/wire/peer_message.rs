@@ -1,4 +1,4 @@
-//! Everything that one node sends to another.
+//! [`PeerMessage`]: all kinds of messages between nodes, and their frame kinds.
 
 use bytes::Bytes;
 use raft_core::{Envelope, LogId, Message};
@@ -17,20 +17,21 @@ pub enum PeerMessage {
     /// A message of the core. Only this kind names its sender, so the receiver must compare that
     /// with the handshake of the connection.
     Raft(Envelope),
-    /// About the bootstrap of a cluster, or about addresses.
+    /// A message that bootstraps a cluster, or announces its members and their addresses.
     Bootstrap(BootstrapMessage),
     /// A request for blocks, or a response.
     Fetch(FetchMessage),
-    /// About a snapshot that a follower needs.
+    /// A leader's snapshot announcement, or a follower's progress report.
     Snapshot(SnapshotMessage),
-    /// A ping, or its answer.
+    /// A ping, or its response.
     Ping(PingMessage),
-    /// Hashes to compare.
+    /// A member's hashes for the divergence check.
     Hashes(Box<HashReport>),
 }
 
 impl PeerMessage {
-    /// Returns the kind of its frame and the chunks of the body, for a connection with this protocol.
+    /// Encodes the message for a connection that uses `protocol`. Returns the frame kind and the
+    /// chunks of the body.
     #[must_use]
     pub fn encode(&self, protocol: ProtocolVersion) -> (u8, Vec<Bytes>) {
         match self {
@@ -43,10 +44,10 @@ impl PeerMessage {
         }
     }
 
-    /// Decodes the body of a frame of this kind.
+    /// Decodes a message from the kind and the body of its frame.
     ///
     /// # Errors
-    /// If the kind is unknown, or the body is no such message.
+    /// If the kind is unknown, or the body is not a valid message of that kind.
     pub fn decode(kind: u8, body: Bytes) -> Result<Self, DecodeError> {
         match kind {
             kind::ENVELOPE => decode_envelope(body).map(Self::Raft),
@@ -62,14 +63,16 @@ impl PeerMessage {
         }
     }
 
-    /// Whether it may wait for a connection, encoded for the oldest protocol. A survey request would
-    /// then get an incomplete answer, and the core repeats it anyway.
+    /// Whether the message may be queued until a connection exists, encoded for the oldest
+    /// protocol. A survey request would then get an incomplete response, and the core repeats it
+    /// anyway.
     #[must_use]
     pub fn may_wait_for_connection(&self) -> bool {
         !matches!(self, Self::Raft(envelope) if matches!(envelope.message, Message::SurveyRequest { .. }))
     }
 
-    /// Whether it belongs on the connection for bulk data, where it delays no heartbeat or vote.
+    /// Whether the message belongs on the connection for bulk data, where it delays no heartbeat or
+    /// vote.
     #[must_use]
     pub fn is_bulk(&self) -> bool {
         match self {

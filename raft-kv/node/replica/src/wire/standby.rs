@@ -1,4 +1,4 @@
-//! What standbys need: the context of a member in a membership, and pings between members.
+//! The encodings for standbys: the context of a member in a membership, and pings between members.
 
 use bytes::Bytes;
 use raft_node_machine::wire::MEMBERS_MAX;
@@ -6,35 +6,35 @@ use raft_node_protocol::wire::packed::{self, append, unpack};
 use raft_node_protocol::wire::{DecodeError, Reader, VERSION};
 use serde::{Deserialize, Serialize};
 
-/// Ends the address in a context. No valid address contains it.
+/// The byte that terminates the address in a member's context. No valid address contains it.
 const END_OF_ADDRESS: u8 = 0;
 
-/// What a membership says about a member, in addition to its role.
+/// The data that a membership stores for a member besides its role: address and standby settings.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct MemberContext {
-    /// The address at which the other nodes reach it.
+    /// The address at which the other nodes reach the member.
     pub address: String,
-    /// Whether it may replace a dead voter. Only counts for a learner.
+    /// Whether the member may replace a dead voter. Ignored unless the member is a learner.
     pub standby: bool,
-    /// The times during which the leader replaces no voter. All members have the same value, except
-    /// that a new member has none.
+    /// The remaining delays before the leader may replace a voter. All members have the same value,
+    /// except that a new member has none.
     pub countdown: Countdown,
 }
 
-/// The times during which the leader replaces no voter.
+/// The remaining delays before the leader may replace a voter by a standby.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Countdown {
     /// The log index of the membership before the one that set these times. So a pause that is set
     /// again differs from the earlier one, and begins again.
     pub set_after: u64,
-    /// What is left of an operator's pause.
+    /// The remaining time of an operator's pause of replacements.
     pub pause_ms: u64,
-    /// What is left of the wait after a replacement.
+    /// The remaining cooldown after a replacement.
     pub wait_ms: u64,
 }
 
 impl MemberContext {
-    /// Encodes the context. That of an ordinary member is only its address.
+    /// Encodes the context. An ordinary member's context is only its address.
     #[must_use]
     pub fn encode(&self) -> Bytes {
         let mut out = self.address.clone().into_bytes();
@@ -45,10 +45,10 @@ impl MemberContext {
         out.into()
     }
 
-    /// Decodes a context.
+    /// Decodes the context of a member.
     ///
     /// # Errors
-    /// What is wrong with the bytes.
+    /// If the bytes are truncated or malformed.
     pub fn decode(bytes: &Bytes) -> Result<Self, DecodeError> {
         let what = "context of a member";
         let end = bytes.iter().position(|byte| *byte == END_OF_ADDRESS);
@@ -75,36 +75,36 @@ impl MemberContext {
 /// A message with which voters find out which members they reach.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum PingMessage {
-    /// Asks for an answer.
+    /// Asks the receiver for a pong.
     Ping {
         /// The boot number of the sender.
         boot: u64,
-        /// The time since that boot.
+        /// The time since the sender's boot.
         sent_ms: u64,
     },
-    /// Answers a ping.
+    /// Responds to a ping.
     Pong {
-        /// As in the ping.
+        /// The boot number, copied from the ping.
         boot: u64,
-        /// As in the ping.
+        /// The send time, copied from the ping.
         sent_ms: u64,
         /// The members that the sender pings: node, incarnation, and the milliseconds since their
-        /// last answer.
+        /// last response.
         #[serde(deserialize_with = "packed::list")]
         silences: Vec<(u64, u64, u64)>,
     },
 }
 
-/// Encodes a ping or its answer as the body of a frame.
+/// Encodes a ping or its response as the body of a frame.
 #[must_use]
 pub fn encode_ping(message: &PingMessage) -> Bytes {
     append(vec![VERSION], message).into()
 }
 
-/// Decodes a ping or its answer.
+/// Decodes a ping or its response.
 ///
 /// # Errors
-/// What is wrong with the bytes.
+/// If the bytes are truncated or malformed.
 pub fn decode_ping(body: Bytes) -> Result<PingMessage, DecodeError> {
     let what = "ping message";
     unpack(what, &Reader::new(what, body)?.rest_taken(), MEMBERS_MAX)

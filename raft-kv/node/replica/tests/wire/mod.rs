@@ -1,4 +1,4 @@
-//! The encodings of this crate.
+//! Tests the wire formats of this crate: golden bytes, round trips and hostile input.
 
 mod roundtrip;
 mod samples;

@@ -122,7 +122,7 @@ proptest! {
     #![proptest_config(ProptestConfig { failure_persistence: None, ..Default::default() })]
 
     #[test]
-    fn envelopes(
+    fn envelopes_round_trip(
         cluster in any::<[u8; 16]>(),
         from in member(),
         to in member(),
@@ -137,7 +137,7 @@ proptest! {
     }
 
     #[test]
-    fn bootstrap(
+    fn bootstrap_messages_round_trip(
         from in member(),
         initial_members in btree_map(any::<u64>().prop_map(NodeId), ".{0,20}", 0..8),
         known in btree_map(any::<u64>().prop_map(NodeId), any::<u64>().prop_map(Incarnation), 0..8),
@@ -175,7 +175,7 @@ proptest! {
     }
 
     #[test]
-    fn metadata(
+    fn log_metadata_and_fallback_round_trip(
         cluster in any::<[u8; 16]>(),
         term in any::<u64>(),
         voted_for in prop::option::of(member()),

@@ -1,4 +1,4 @@
-//! The messages that move data between nodes, and pings, can be decoded. The values go up to the
+//! Round trips of fetch messages, snapshot messages, inventories and pings. The values go up to the
 //! limits that their senders keep. `roundtrip.rs` has the other messages.
 
 use bytes::Bytes;
@@ -24,15 +24,15 @@ fn length(max: usize) -> impl Strategy<Value = usize> {
 }
 
 fn inventory() -> impl Strategy<Value = Inventory> {
-    let run = (number(), number(), number(), prop::option::of(number()));
-    let run = run.prop_map(|(term, before, more, term_before)| EntryRun {
+    let run_fields = (number(), number(), number(), prop::option::of(number()));
+    let run = run_fields.prop_map(|(term, before, more, term_before)| EntryRun {
         term,
         first: before + 1,
         last: before + 1 + more,
         term_before,
     });
-    let snapshot = (number(), number(), number(), any::<u32>());
-    let snapshot = snapshot.prop_map(|(index, term, bytes, checksum)| ListedSnapshot {
+    let snapshot_fields = (number(), number(), number(), any::<u32>());
+    let snapshot = snapshot_fields.prop_map(|(index, term, bytes, checksum)| ListedSnapshot {
         index,
         term,
         bytes,
@@ -72,7 +72,12 @@ proptest! {
     #![proptest_config(ProptestConfig { failure_persistence: None, ..Default::default() })]
 
     #[test]
-    fn fetches(number: u64, minor: u32, count in length(LIST_MAX), bytes in 0_usize..3000) {
+    fn fetch_messages_round_trip(
+        number: u64,
+        minor: u32,
+        count in length(LIST_MAX),
+        bytes in 0_usize..3000,
+    ) {
         let id = FetchRequestId { boot: number, number };
         let bytes = Bytes::from(vec![7; bytes]);
         let blocks = vec![BlockId { major: number, minor }; count];
@@ -86,7 +91,11 @@ proptest! {
     }
 
     #[test]
-    fn snapshots(number in number(), checksum: u32, count in length(MEMBERS_MAX)) {
+    fn snapshot_messages_round_trip(
+        number in number(),
+        checksum: u32,
+        count in length(MEMBERS_MAX),
+    ) {
         let file = SnapshotFile { last: LogId::new(number, 1), bytes: number, checksum };
         let source = MemberId { node: NodeId(number), incarnation: Incarnation(u64::MAX) };
         let progress = |progress| SnapshotMessage::Progress { file, progress };
@@ -105,13 +114,18 @@ proptest! {
     }
 
     #[test]
-    fn inventories(inventory in inventory()) {
+    fn inventories_round_trip(inventory in inventory()) {
         let bytes = wire::encode_inventory(&inventory);
         prop_assert_eq!(wire::decode_inventory(&bytes), Ok(inventory));
     }
 
     #[test]
-    fn pings(boot: u64, sent_ms: u64, silence: (u64, u64, u64), count in length(MEMBERS_MAX)) {
+    fn ping_messages_round_trip(
+        boot: u64,
+        sent_ms: u64,
+        silence: (u64, u64, u64),
+        count in length(MEMBERS_MAX),
+    ) {
         for message in [
             PingMessage::Ping { boot, sent_ms },
             PingMessage::Pong { boot, sent_ms, silences: vec![silence; count] },

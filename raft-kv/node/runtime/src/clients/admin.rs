@@ -1,10 +1,10 @@
-//! Commands of operators: membership changes, leadership transfers, and checks of files.
+//! Admin commands: membership changes, leadership transfers, state hashes and scrubs.
 //!
 //! A node is added with the incarnation that it reports itself, over a connection made for this
-//! purpose, so an operator cannot enter a wrong one. If no node answers, the member is unstarted
+//! purpose, so an operator cannot enter a wrong one. If no node responds, the member is unstarted
 //! until one does (`unstarted` in `raft-node-replica`). Each change is computed from the membership
 //! in force when it is proposed. A removal that would leave no reachable majority of the voters is
-//! refused, unless it is forced.
+//! rejected, unless it is forced.
 
 use std::time::Duration;
 
@@ -26,32 +26,34 @@ use crate::monitoring::status::member_statuses;
 use crate::peers::FoundNode;
 use crate::service::{BackendOf, ErrorOf, ProtocolOf, Right, Service};
 
-/// How long a change waits for an earlier one. After that, the client has to try again.
+/// How long a membership change waits for an earlier change to finish. Then the client must retry.
 const EARLIER_CHANGE_MAX: Duration = Duration::from_millis(500);
 
-/// How long a node that is added may take to answer. `etcdctl` waits 5 s for the whole command.
+/// The timeout for connecting to a node that is being added. `etcdctl` waits 5 s for the whole
+/// command.
 const NEW_NODE_MAX: Duration = Duration::from_secs(2);
 
-/// What was found at an address.
+/// The result of probing an address for a running node.
 enum Search {
     Found(FoundNode),
-    /// No node answers there. Contains the reason.
+    /// No node responds at the address. Contains the connection error.
     Silent(String),
 }
 
-/// Runs a command of a user.
+/// Authorizes and executes an admin command, and writes its audit record.
 pub(super) async fn run<S: Service>(
     clients: &Clients<S>,
     inbox: &RequestQueue<S>,
     caller: &Caller,
     admin: Admin,
 ) -> Result<AdminReply, ErrorOf<S>> {
-    // Each node checks its own files, so this one need not lead.
+    // Each node scrubs its own files, so this node need not be the leader.
     if matches!(admin, Admin::CheckFiles { .. }) {
         return carry_out(clients, inbox, caller, admin).await;
     }
 
-    // The command has waited for its turn, and a new leader may know old rights.
+    // Check the permissions again: the command has waited for the admin lock, and a new leader may
+    // have admitted it with outdated permissions.
     let user = caller.clone();
     read(inbox, Freshness::Linearizable, move |backend| {
         S::authorize(backend, &user, Right::Admin)
@@ -70,7 +72,7 @@ pub(super) async fn run<S: Service>(
     Ok(reply)
 }
 
-/// Records who has changed the members or the leadership.
+/// Writes the audit record for a membership change or a leadership transfer.
 fn audit(caller: &Caller, command: &Admin, reply: &AdminReply) {
     let (action, node, address) = match (command, reply) {
         // There was nothing to change.
@@ -96,7 +98,7 @@ fn audit(caller: &Caller, command: &Admin, reply: &AdminReply) {
     info!(target: AUDIT, %user, action, node, address);
 }
 
-/// Carries out a command that the user may give.
+/// Executes an admin command that the caller is authorized to send.
 async fn carry_out<S: Service>(
     clients: &Clients<S>,
     inbox: &RequestQueue<S>,
@@ -119,8 +121,9 @@ async fn carry_out<S: Service>(
                     return Err(RequestError::Invalid("a standby cannot be a voter".into()));
                 }
             };
-            let command = addition(clients, id, address, role, force).await;
-            command.map_err(not_applied)?
+            addition(clients, id, address, role, force)
+                .await
+                .map_err(not_applied)?
         }
         Admin::PromoteMember { id } => MemberCommand::Promote { id },
         Admin::UpdateMember { id, address, force } => {
@@ -157,18 +160,19 @@ pub(super) async fn read<S: Service, T: Send + 'static>(
     let read = ReadRequest {
         freshness,
         min_applied: Index::ZERO,
-        waiter: ClientRead::Process(Box::new(move |state| drop(answer.send(state.map(inspect))))),
+        waiter: ClientRead::Process(Box::new(move |state| {
+            let _ = answer.send(state.map(inspect));
+        })),
     };
     let batch = LoopRequest::Batch {
         writes: Vec::new(),
         reads: vec![read],
     };
 
-    let result = ask(inbox, batch, result).await?;
-    result.map_err(not_applied)
+    ask(inbox, batch, result).await?.map_err(not_applied)
 }
 
-/// The command that adds the node at an address, whether it runs or not.
+/// Builds the command that adds the node at `address`, whether that node is running or not.
 async fn addition<S: Service>(
     clients: &Clients<S>,
     id: u64,
@@ -194,7 +198,7 @@ async fn addition<S: Service>(
     })
 }
 
-/// Finds a member at its new address.
+/// Connects to a member at its new address, to learn its identity.
 async fn find_moved_node<S: Service>(
     clients: &Clients<S>,
     id: u64,
@@ -211,8 +215,8 @@ async fn find_moved_node<S: Service>(
     }
 }
 
-/// Connects to the node at an address, to learn which one it is. It must have the `id`, unless that
-/// is 0.
+/// Connects to the node at `address` to learn its identity. The node must have this `id`, unless
+/// `id` is 0.
 async fn find_node<S: Service>(
     clients: &Clients<S>,
     id: u64,
@@ -236,8 +240,8 @@ async fn find_node<S: Service>(
     let mut dialer = clients.dialer.get().ok_or(NotApplied::Stopping)?.clone();
     // There is only one attempt, and the node may be far away.
     dialer.config.connect_timeout = NEW_NODE_MAX;
-    // As a client, because nodes refuse peers with their own id, and a leader may have to connect
-    // to itself.
+    // Connect as a client, because nodes refuse peers with their own id, and a leader may have to
+    // connect to itself.
     let dial = match id {
         0 => dialer.dial(Role::Client),
         id => dialer.dial(Role::Client).expect_node(id),
@@ -256,12 +260,12 @@ async fn find_node<S: Service>(
 
     match reason {
         CloseReason::Remote(Refusal::WrongCluster { ours: theirs }) => Err(foreign(*theirs)),
-        // Its certificate is for another node, for example.
+        // These errors are permanent. For example, the certificate is for another node.
         CloseReason::Tls(_)
         | CloseReason::Remote(Refusal::WrongNode { .. } | Refusal::Version { .. }) => {
             Err(NotApplied::Refused(error.to_string()))
         }
-        // A node runs there, and may be too busy at the moment.
+        // A node runs at the address, but may be overloaded at the moment.
         CloseReason::Remote(_) => Err(NotApplied::NotNow(error.to_string().into())),
         // A proxy accepts connections even if nothing runs behind it.
         _ => Ok(Search::Silent(error.to_string())),
@@ -314,7 +318,7 @@ async fn transfer_leadership<S: Service>(
     }
 }
 
-/// Lets every member hash its state after the same log entry.
+/// Proposes an entry that makes every member hash its state at the same log index.
 async fn hash_state<S: Service>(
     inbox: &RequestQueue<S>,
     caller: &Caller,
@@ -336,7 +340,7 @@ async fn hash_state<S: Service>(
     }
 }
 
-/// Reports on the check of this node's files, and starts one first if `start` is set.
+/// Returns this node's scrub report. Starts a scrub first if `start` is set.
 async fn check_files<S: Service>(
     clients: &Clients<S>,
     inbox: &RequestQueue<S>,
@@ -359,7 +363,7 @@ async fn check_files<S: Service>(
     Ok(AdminReply::FileCheck(check))
 }
 
-/// Sends a request to the node loop and waits for the answer.
+/// Sends a request to the node loop, and waits for its reply.
 pub(super) async fn ask<S: Service, T>(
     inbox: &RequestQueue<S>,
     request: LoopRequest<S>,
@@ -367,6 +371,6 @@ pub(super) async fn ask<S: Service, T>(
 ) -> Result<T, ErrorOf<S>> {
     let stopping = || not_applied(NotApplied::Stopping);
     inbox.send(request).await.map_err(|_| stopping())?;
-    // The node loop has ended, and may have carried out the request before.
+    // If the node loop ends without a reply, it may still have executed the request.
     answer.await.map_err(|_| RequestError::Unknown)
 }

@@ -14,14 +14,14 @@ use super::backup::BackupRequest;
 use crate::config::COMMAND_BYTES_MAX;
 use crate::service::{Admit, AdmitError};
 
-/// What a read counts while it waits until this node has applied an entry. This limits how many
-/// reads wait, in total and for each user.
+/// The memory charged to a read that waits for this node to apply an entry. The charge limits how
+/// many reads can wait, in total and for each user.
 const WAITING_READ_BYTES: usize = 4 << 10;
 
-/// Limit on the memory for the status of a node, which names all members and problems.
+/// The memory charged to a status request, whose reply lists all members and problems.
 const STATUS_BYTES: usize = 4 << 10;
 
-/// A valid request.
+/// A request that has passed authorization and validation.
 pub enum Admitted<A: Admit> {
     Write(Bytes),
     Read {
@@ -31,12 +31,13 @@ pub enum Admitted<A: Admit> {
         /// About how much memory the decoded request takes, in bytes. 0 for a small one.
         bytes: usize,
     },
-    /// A read that returns nothing.
+    /// A read barrier: waits like a read, but returns no data.
     Confirm {
         freshness: Freshness,
         min_applied: Index,
     },
-    /// The metrics count it at once, because a stream has no final response.
+    /// A request that opens a stream. The metrics count it immediately, because a stream has no
+    /// final response.
     OpenStream(A::Stream),
     /// A request about an open stream.
     Stream(A::Stream),
@@ -46,7 +47,7 @@ pub enum Admitted<A: Admit> {
 }
 
 impl<A: Admit> Admitted<A> {
-    /// A small read that waits until this node has applied the entry `min_applied`.
+    /// Creates a small read that waits until this node has applied the entry `min_applied`.
     pub fn read(request: A::Read, freshness: Freshness, min_applied: u64) -> Self {
         Self::Read {
             request,
@@ -95,41 +96,43 @@ pub fn decode<P: Protocol>(body: &Bytes) -> Result<Request<P>, RequestError<P::E
     wire::decode_request(body.clone()).map_err(unreadable_request)
 }
 
-/// What the admission of a request depends on, besides the request.
+/// The context in which a request is authorized and validated.
 pub struct Admission<'a, A: Admit> {
-    /// Who sends it.
+    /// The client that sent the request.
     pub caller: &'a Caller,
-    /// The rules that this node knows.
+    /// The newest access rules that this node has applied.
     pub rules: &'a A,
-    /// The node after the last round of its loop.
+    /// The node's state as of the last round of the node loop.
     pub observed: Observed,
 }
 
-/// The state of a node that admission and responses use. It is from the last round of the node's
-/// loop, so that connections need not ask the loop.
+/// A copy of the node's state for admission checks and response headers. The node loop updates it
+/// after each round, so that connections need not ask the loop.
 #[derive(Clone, Copy, Debug)]
 pub struct Observed {
     pub header: Header,
     pub versions: FormatVersions,
-    /// Whether the node leads and has applied an entry of its term. Then it knows all rights in
-    /// force.
+    /// Whether the node is the leader and has applied an entry of its term. If so, it knows all
+    /// permissions in force.
     pub leads: bool,
-    /// Whether the node hears a leader. If not, it may not know yet which rights were taken away.
+    /// Whether the node is in contact with a leader. If not, it may have missed the revocation of
+    /// permissions.
     pub hears_leader: bool,
-    /// Whether the node has once applied everything that was committed, since its start. If not,
-    /// its rules may be from long ago, and open although access is closed. Always true without
-    /// certificates, and true after the replay if the node has never known any user.
+    /// Whether the node has applied all committed entries at least once since its start. If not,
+    /// its access rules may be outdated, and may allow everything although authentication is
+    /// enabled. Always true without certificates, and true after the replay if the node has never
+    /// had a user.
     pub has_caught_up: bool,
 }
 
 impl<A: Admit> Admission<'_, A> {
-    /// Checks a request. `encoded` is the command in it, if there is one.
+    /// Authorizes and validates a request. For a write, `encoded` is the encoded command.
     pub fn admit(
         &self,
         encoded: Bytes,
         request: Request<A::Protocol>,
     ) -> Result<Admitted<A>, AdmitError<A>> {
-        // First, so that a user without the right learns nothing from other errors.
+        // Authorize first, so that a user without permission learns nothing from other errors.
         self.authorize(&request)?;
 
         match request {
@@ -153,7 +156,7 @@ impl<A: Admit> Admission<'_, A> {
 
     /// Checks whether the user may send a request.
     pub fn authorize(&self, request: &Request<A::Protocol>) -> Result<(), AdmitError<A>> {
-        // The replicas check the rights of the user that the command names.
+        // The replicas check the permissions of the user that the command names.
         if let Request::Write(command) = request
             && command.principal != self.caller.principal()
         {

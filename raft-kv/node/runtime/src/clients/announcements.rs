@@ -1,8 +1,8 @@
 //! Sends the addresses of the members to all clients. A client needs them to find another node if
 //! its own is removed.
 //!
-//! The node repeats them when it learns of a leader. Clients that wait for a leader then ask for
-//! the status at once. All other clients, also those of older releases, ignore the repetition.
+//! The node repeats the addresses when it learns of a leader. Clients that wait for a leader then
+//! request the status at once. All other clients, including older releases, ignore the repetition.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, MutexGuard, PoisonError};
@@ -16,7 +16,7 @@ use super::responder::{Held, Outgoing, Outlet};
 use super::response::PreparedResponse;
 use crate::service::{ProtocolOf, Service};
 
-/// The open connections, and what they were told.
+/// The connections that subscribe to the members' addresses, and the last announced addresses.
 #[derive(Debug)]
 pub(super) struct Announcements<S: Service> {
     subscribers: BTreeMap<u64, Subscriber<S>>,
@@ -28,7 +28,7 @@ pub(super) struct Announcements<S: Service> {
 #[derive(Debug)]
 struct Subscriber<S: Service> {
     outlet: Outlet<ProtocolOf<S>>,
-    /// None if the client has not proven who it is.
+    /// The client's identity. `None` if the client is unauthenticated.
     caller: Option<Caller>,
 }
 
@@ -43,15 +43,15 @@ impl<S: Service> Default for Announcements<S> {
 }
 
 impl<S: Service> Clients<S> {
-    /// Sends the addresses to every client that may know them. Called after a membership change is
-    /// committed.
+    /// Sends the members' addresses to every client that has permission to see them. Called after a
+    /// membership change is committed.
     pub(crate) fn announce_members(&self, members: MemberAddresses) {
         let mut announcements = self.announcements();
         for subscriber in announcements.subscribers.values() {
             self.tell(subscriber, &members);
         }
 
-        // For clients that connect later.
+        // Keep the addresses for clients that connect later.
         announcements.members = Some(members);
     }
 
@@ -65,7 +65,7 @@ impl<S: Service> Clients<S> {
         }
     }
 
-    /// Sends the addresses if the client may learn them, as in the status.
+    /// Sends the members' addresses to a subscriber, if it has permission to read the status.
     fn tell(&self, subscriber: &Subscriber<S>, members: &MemberAddresses) {
         let (Some(caller), Some(rules)) = (&subscriber.caller, self.rules()) else {
             return;
@@ -85,7 +85,7 @@ impl<S: Service> Clients<S> {
             header: observed.header,
             body: Ok(Reply::Addresses(members.clone())),
         };
-        // This fails only if the connection has ended.
+        // Sending fails only if the connection has ended.
         let _ = subscriber.outlet.send(Outgoing {
             request_id: wire::NOT_ASKED,
             response: PreparedResponse::Response(response),
@@ -93,7 +93,7 @@ impl<S: Service> Clients<S> {
         });
     }
 
-    /// Never poisoned, because no code panics while it holds the lock.
+    /// Locks the subscribers. The lock is never poisoned, because no holder panics.
     fn announcements(&self) -> MutexGuard<'_, Announcements<S>> {
         self.announcements
             .lock()
@@ -101,7 +101,7 @@ impl<S: Service> Clients<S> {
     }
 }
 
-/// A connection gets the announcements until this is dropped.
+/// A connection's subscription to the members' addresses. Dropping it unsubscribes.
 pub(super) struct Subscription<S: Service> {
     clients: Arc<Clients<S>>,
     number: u64,
@@ -137,7 +137,8 @@ impl<S: Service> Drop for Subscription<S> {
             .announcements()
             .subscribers
             .remove(&self.number);
-        // After the lock is released, because the messages in the channel may be dropped with it.
+        // Drop the subscriber after the lock is released, because the messages in its channel may
+        // be dropped with it.
         drop(subscriber);
     }
 }

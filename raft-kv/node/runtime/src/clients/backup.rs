@@ -2,9 +2,9 @@
 //! The state contains all writes that were acknowledged before the backup began, unless the client
 //! accepts the state of a node without a majority.
 //!
-//! The node loop provides the state, which takes about as long as for a snapshot. A thread encodes
-//! it, at most a few chunks ahead of the client. The number of backups at a time is limited, and a
-//! backup ends when its client is silent.
+//! The node loop provides an image of the state, which takes about as long as for a snapshot. A
+//! thread encodes the image, at most a few chunks ahead of the client. The number of concurrent
+//! backups is limited, and a backup ends when its client is idle.
 //!
 //! The backend fails to write a state that would not restore. Then there is no last chunk, so no
 //! client saves the backup, and it does not count in the metrics.
@@ -32,7 +32,7 @@ use super::response::not_applied;
 use crate::random;
 use crate::service::{ErrorOf, Service};
 
-/// Limit on the number of backups at a time. Each may keep old values in memory until it ends.
+/// Limit on the number of concurrent backups. Each may keep old values in memory until it ends.
 const BACKUPS_MAX: usize = 2;
 /// Limit on the number of complete backups whose last chunks can still be fetched again.
 const COMPLETE_MAX: usize = 4;
@@ -40,14 +40,15 @@ const COMPLETE_MAX: usize = 4;
 const CHUNK_BYTES: usize = 512 << 10;
 /// How many chunks are encoded ahead of the client.
 const CHUNKS_AHEAD: usize = 4;
-/// A backup ends after this time without a request.
+/// How long a backup stays open without a request from its client.
 const SILENCE_MAX: Duration = Duration::from_secs(30);
-/// After this time, a request gets a pending chunk if the thread still makes progress. Verifying a
-/// state may take much longer than a client waits for a silent node.
+/// How long a request waits for its chunk before it gets a "pending" reply, provided that the
+/// encoder thread makes progress. Verifying a state may take much longer than a client's timeout.
 const CHUNK_WAIT_MAX: Duration = Duration::from_millis(250);
-/// How long a node waits for a majority, before it saves its own state.
+/// How long a node waits for a quorum to confirm its state, before it backs up a possibly stale
+/// one.
 const CONFIRMATION_MAX: Duration = Duration::from_secs(2);
-/// The pause before it asks again.
+/// The delay between attempts to get the state confirmed by a quorum.
 const CONFIRMATION_PAUSE: Duration = Duration::from_millis(50);
 
 /// The fields of [`Request::Backup`](raft_node_protocol::Request::Backup).
@@ -65,11 +66,11 @@ pub(super) struct Backups {
     open: Mutex<OpenBackups>,
 }
 
-/// The backups that answer requests.
+/// The backups whose chunks a client can still fetch.
 #[derive(Debug, Default)]
 struct OpenBackups {
     by_id: BTreeMap<u64, mpsc::Sender<ChunkRequest>>,
-    /// The ids of those that are completely encoded or have failed, the oldest first.
+    /// The ids of the backups that are completely encoded or have failed, the oldest first.
     ended: VecDeque<u64>,
 }
 
@@ -88,7 +89,7 @@ impl OpenBackups {
 #[derive(Debug)]
 struct ChunkRequest {
     offset: u64,
-    /// From when on it may get a pending chunk.
+    /// The time after which the request may get a "pending" reply.
     deadline: Instant,
     answer: oneshot::Sender<Result<BackupChunk, Problem>>,
 }
@@ -103,15 +104,15 @@ impl ChunkRequest {
     }
 }
 
-/// What the thread of a backup reports.
+/// A message from the thread that encodes a backup.
 #[derive(Debug)]
 enum Report {
-    /// `end` marks the last one of a backup.
+    /// An encoded chunk. `end` marks the last chunk of the backup.
     Chunk {
         bytes: Bytes,
         end: bool,
     },
-    /// The thread works, but has no chunk yet.
+    /// The encoder thread is making progress, but has no chunk yet.
     Progress,
     Failed(String),
 }
@@ -126,8 +127,7 @@ impl Default for Backups {
 }
 
 impl Backups {
-    /// Returns a chunk, and first begins the backup if it is a new one. `is_closed` tells whether
-    /// access is closed.
+    /// Returns the requested chunk. Starts a new backup first if the request's id is 0.
     pub(super) async fn chunk<S: Service>(
         self: &Arc<Self>,
         inbox: &RequestQueue<S>,
@@ -144,7 +144,7 @@ impl Backups {
         if id == 0 {
             let freshness = confirm(inbox, here, is_closed).await?;
             let on_complete = move || {
-                // A backup that may be old must not silence the alert about missing backups.
+                // A possibly stale backup must not silence the alert about missing backups.
                 if freshness != Freshness::Stale {
                     traffic.backed_up();
                 }
@@ -157,7 +157,7 @@ impl Backups {
         }
 
         let gone = || RequestError::Invalid("this backup has ended; start it again".to_owned());
-        // A clone, so that the lock is not held while the chunk is encoded.
+        // Clone the sender, so that the lock is not held while the chunk is encoded.
         let requests = self.open().by_id.get(&id).cloned().ok_or_else(gone)?;
 
         let (answer, chunk) = oneshot::channel();
@@ -176,14 +176,17 @@ impl Backups {
         on_complete: impl FnOnce() + Send + 'static,
     ) -> Result<u64, ErrorOf<S>> {
         // Each backup keeps a copy of the state in memory, so there may only be a few.
-        let slot = self.slots.clone().try_acquire_owned();
-        let slot = slot.map_err(|_| RequestError::Busy)?;
+        let slot = self
+            .slots
+            .clone()
+            .try_acquire_owned()
+            .map_err(|_| RequestError::Busy)?;
         let (head, image) = state(inbox, caller).await?;
 
         // The id 0 would start another backup.
         let id = random().max(1);
         let (encoded, chunks) = mpsc::channel(CHUNKS_AHEAD);
-        // Encoding a large state takes long.
+        // Encode on a separate thread, because a large state takes long.
         std::thread::Builder::new()
             .name("backup".into())
             .spawn(move || encode(&head, image, encoded))
@@ -206,14 +209,14 @@ impl Backups {
         Ok(id)
     }
 
-    /// Never poisoned, because no code panics while it holds the lock.
+    /// Locks the open backups. The lock is never poisoned, because no holder panics.
     fn open(&self) -> MutexGuard<'_, OpenBackups> {
         self.open.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-/// Waits until the state has every write that was acknowledged before the call. With `here`, a node
-/// that reaches no majority goes on without that. Returns how fresh the state is.
+/// Waits until the state has every write that was acknowledged before the call. With `allow_local`,
+/// a node that reaches no quorum continues with its stale state. Returns the state's freshness.
 async fn confirm<S: Service>(
     inbox: &RequestQueue<S>,
     here: bool,
@@ -237,7 +240,7 @@ async fn confirm<S: Service>(
         return Ok(Freshness::Linearizable);
     }
 
-    // An old state may have rights that are no longer in force.
+    // A stale state may contain permissions that have since been revoked.
     if is_closed {
         return Err(RequestError::ReadFailed);
     }
@@ -246,7 +249,7 @@ async fn confirm<S: Service>(
     Ok(Freshness::Stale)
 }
 
-/// Returns the present state. Its rights have to allow that.
+/// Returns an image of the current state, if the caller has permission to save a backup.
 async fn state<S: Service>(
     inbox: &RequestQueue<S>,
     caller: Caller,
@@ -257,8 +260,8 @@ async fn state<S: Service>(
     state.ok_or_else(|| not_applied(NotApplied::Failed))
 }
 
-/// Answers the requests for one backup until its client is silent. Calls `on_end` when the last
-/// chunk is encoded, or the backup has failed. Its argument is whether the backup is complete.
+/// Serves the chunk requests of one backup until its client is idle. Calls `on_end` when the last
+/// chunk is encoded or the backup has failed, with `true` if the backup is complete.
 async fn serve(
     id: u64,
     chunks: mpsc::Receiver<Report>,
@@ -278,7 +281,7 @@ async fn serve(
     while let Ok(Some(request)) = timeout(SILENCE_MAX, requests.recv()).await {
         let chunk = window.chunk_at(request.offset, request.deadline).await;
 
-        // Another backup may start. This one continues in case the client asks again.
+        // Free the slot for another backup, but keep serving in case the client retries.
         if let Some(outcome) = &window.outcome
             && let Some(on_end) = on_end.take()
         {
@@ -292,12 +295,13 @@ async fn serve(
 struct Window {
     id: u64,
     chunks: mpsc::Receiver<Report>,
-    /// Requests may arrive in any order, and responses may be lost.
+    /// The most recent chunks. They are kept because requests may arrive in any order, and
+    /// responses may be lost.
     newest: VecDeque<BackupChunk>,
     next_offset: u64,
-    /// When the thread last reported progress.
+    /// When the encoder thread last reported progress.
     progress_at: Instant,
-    /// None while the thread encodes.
+    /// The result of the encoding. `None` while the encoder thread is still running.
     outcome: Option<Result<(), String>>,
 }
 
@@ -356,7 +360,7 @@ fn encode(head: &SnapshotHead, image: StateSnapshot, encoded: mpsc::Sender<Repor
         encoded: encoded.clone(),
     };
     if let Err(error) = try_encode(head, image, out) {
-        // This fails only if the backup has ended.
+        // Sending fails only if the backup has ended.
         let _ = encoded.blocking_send(Report::Failed(error.to_string()));
     }
 }
@@ -378,8 +382,8 @@ struct Chunks {
 
 impl Chunks {
     fn send(&mut self, end: bool) -> io::Result<()> {
-        let bytes = std::mem::replace(&mut self.buffer, BytesMut::with_capacity(CHUNK_BYTES));
-        let bytes = bytes.freeze();
+        let bytes =
+            std::mem::replace(&mut self.buffer, BytesMut::with_capacity(CHUNK_BYTES)).freeze();
         self.encoded
             .blocking_send(Report::Chunk { bytes, end })
             .map_err(|_| unread())
@@ -390,6 +394,7 @@ impl Chunks {
     }
 }
 
+/// The error with which the encoder stops after its backup has ended.
 fn unread() -> io::Error {
     io::Error::other("the client no longer reads it")
 }
@@ -406,7 +411,7 @@ impl Write for Chunks {
         Ok(taken.len())
     }
 
-    /// Reports progress.
+    /// Tells a waiting request that the encoder is making progress. Sends no chunk.
     fn flush(&mut self) -> io::Result<()> {
         if self.encoded.is_closed() {
             return Err(unread());

@@ -1,5 +1,5 @@
-//! The connection of a client: checks its requests, passes them to the node loop, and holds what
-//! they may take.
+//! A client connection: admits its requests, enforces its quota, and passes the requests to the
+//! node loop.
 //!
 //! [`socket`](super::socket) and [`in_process`](super::in_process) carry the requests and the
 //! responses.
@@ -32,11 +32,11 @@ use super::{Clients, admin};
 use crate::port::handshake::MAY_LACK_USERS;
 use crate::service::{Admit, Authentication, ErrorOf, ProtocolOf, Service};
 
-/// How often the end of a token is checked, while its client sends nothing.
+/// How often a connection checks whether its token has expired, even if the client is idle.
 const TOKEN_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
-/// How long a client that may do nothing may take to ask for something, and so learn why it is
-/// refused.
+/// How long the connection of an unauthenticated client stays open, so that the client can send a
+/// request and learn why it is rejected.
 const REASON_MAX: Duration = Duration::from_secs(2);
 
 /// The requests of one batch of frames that go to the node loop.
@@ -56,7 +56,7 @@ impl<S: Service> Default for Batch<S> {
     }
 }
 
-/// A request that has arrived.
+/// A request as it was received from a client, before admission.
 pub(super) struct Arrived<P: Protocol> {
     pub(super) request_id: u64,
     pub(super) request: Result<Request<P>, RequestError<P::Error>>,
@@ -66,10 +66,10 @@ pub(super) struct Arrived<P: Protocol> {
     pub(super) bytes: usize,
 }
 
-/// Where the requests of a connection come from.
+/// A stream of incoming requests: a socket, or a channel within this process.
 pub(super) trait Source<P: Protocol> {
-    /// Waits for the next requests. None if there will be no more. The iterator decodes them, so
-    /// that nothing is decoded for a client that is refused.
+    /// Waits for the next requests. Returns `None` if there will be no more. The iterator decodes
+    /// lazily, so that nothing is decoded for a rejected client.
     fn next(
         &mut self,
     ) -> impl Future<Output = Option<impl Iterator<Item = Arrived<P>> + Send>> + Send;
@@ -78,17 +78,17 @@ pub(super) trait Source<P: Protocol> {
 /// Why a connection ends.
 #[derive(PartialEq, Eq)]
 pub(super) enum End {
-    /// The node or the client has stopped. Open requests are still answered.
+    /// The node or the client has stopped. Requests in progress still get their responses.
     Stopped,
-    /// The client may do nothing any more.
+    /// The client is not authenticated, or no longer: its user or its token is invalid.
     LockedOut,
 }
 
-/// Waits until a client may do nothing: its user was removed or is not known, or its token was
-/// revoked or has ended.
+/// Waits until a client is locked out: its user was removed or is unknown, or its token was revoked
+/// or has expired.
 async fn locked_out<A: Admit>(caller: Option<Caller>, mut rules: watch::Receiver<Option<A>>) {
     let Some(caller) = caller else {
-        // The first request gets the answer that says why, and nothing else.
+        // Give the client time to send one request. The response explains the rejection.
         return sleep(REASON_MAX).await;
     };
 
@@ -103,8 +103,12 @@ async fn locked_out<A: Admit>(caller: Option<Caller>, mut rules: watch::Receiver
         };
 
         match (is_known, caller.token) {
-            (true, None) => drop(rules.changed().await),
-            (true, Some(_)) => drop(timeout(TOKEN_CHECK_INTERVAL, rules.changed()).await),
+            (true, None) => {
+                let _ = rules.changed().await;
+            }
+            (true, Some(_)) => {
+                let _ = timeout(TOKEN_CHECK_INTERVAL, rules.changed()).await;
+            }
             (false, _) if had_time => return,
             (false, _) => {
                 // A follower may not know a new user yet.
@@ -119,7 +123,7 @@ async fn locked_out<A: Admit>(caller: Option<Caller>, mut rules: watch::Receiver
 
 /// Processes the requests of a connection.
 pub(super) struct Connection<S: Service> {
-    /// None if the client has not proven who it is.
+    /// The client's identity. `None` if the client is unauthenticated.
     caller: Option<Caller>,
     protocol: ProtocolVersion,
     clients: Arc<Clients<S>>,
@@ -134,8 +138,9 @@ pub(super) struct Connection<S: Service> {
 struct Closed;
 
 impl<S: Service> Connection<S> {
-    /// `outgoing` takes the responses, and `requests_max` requests may be in progress. Returns none
-    /// if the node stops, or if the user has too many connections.
+    /// Opens a connection that sends its responses to `outgoing`, and allows `requests_max`
+    /// requests in progress. Returns `None` if the node stops, or if the user has too many
+    /// connections.
     pub(super) async fn open(
         clients: Arc<Clients<S>>,
         inbox: RequestQueue<S>,
@@ -181,7 +186,7 @@ impl<S: Service> Connection<S> {
             let requests = tokio::select! {
                 requests = source.next() => requests,
                 _ = closing.wait_for(|closing| *closing) => return End::Stopped,
-                // This also ends the streams of the connection.
+                // A lockout also ends the connection's streams.
                 () = &mut locked_out => return End::LockedOut,
             };
             let Some(requests) = requests else {
@@ -190,7 +195,7 @@ impl<S: Service> Connection<S> {
 
             let processed = tokio::select! {
                 processed = self.process(requests) => processed,
-                // Requests that wait for their turn are not carried out any more.
+                // A lockout drops the requests that still wait for a permit.
                 () = &mut locked_out => return End::LockedOut,
             };
             // The node has stopped, or the client no longer reads responses.
@@ -200,7 +205,7 @@ impl<S: Service> Connection<S> {
         }
     }
 
-    /// Passes requests to the node loop, or answers them at once.
+    /// Admits requests and passes them to the node loop. A rejected request gets its error at once.
     async fn process(
         &self,
         requests: impl Iterator<Item = Arrived<ProtocolOf<S>>>,
@@ -229,8 +234,8 @@ impl<S: Service> Connection<S> {
             let permit = match self.quota.try_take(bytes) {
                 Some(permit) => permit,
                 None => {
-                    // The connection has reached its limit. Pass on what was read, because only its
-                    // responses make room.
+                    // The connection has reached its limit. Submit the batch first, because only
+                    // responses to earlier requests free capacity.
                     self.forward(std::mem::take(&mut batch)).await?;
                     let permit = self.quota.take(bytes).await;
                     if rules != self.rules() {
@@ -250,7 +255,7 @@ impl<S: Service> Connection<S> {
             }
 
             match admitted {
-                // Answer once, then close. A stranger must not keep the node busy.
+                // Respond once, then close: an unauthenticated client must not keep the node busy.
                 Err(error) if is_stranger => {
                     responder.send(self.clients.observed().header, Err(error));
                     self.forward(batch).await?;
@@ -263,7 +268,7 @@ impl<S: Service> Connection<S> {
         self.forward(batch).await
     }
 
-    /// Adds a request to the batch for the node loop, or begins to answer it.
+    /// Adds a request to the batch for the node loop, or starts to serve it separately.
     async fn pass_on(
         &self,
         admitted: Result<Admitted<S::Rules>, ErrorOf<S>>,
@@ -296,8 +301,8 @@ impl<S: Service> Connection<S> {
                 },
             }),
             Ok(Admitted::Status) => batch.statuses.push(responder),
-            // These two may take long. They run in other tasks, so the connection keeps serving
-            // requests.
+            // Admin commands and backups may take long. They run in their own tasks, so that the
+            // connection keeps serving requests.
             Ok(Admitted::Admin(admin)) => self.administer(admin, responder),
             Ok(Admitted::Backup(request)) => self.back_up(request, responder),
             Ok(Admitted::OpenStream(request)) => {
@@ -315,16 +320,16 @@ impl<S: Service> Connection<S> {
         Ok(())
     }
 
-    /// The newest rules that this node knows.
+    /// Returns the newest access rules that this node has applied.
     fn rules(&self) -> S::Rules {
-        let rules = self.clients.rules();
-        rules.expect("a connection opens after the first round")
+        self.clients
+            .rules()
+            .expect("a connection opens after the first round")
     }
 
     fn admission<'a>(&'a self, rules: &'a S::Rules) -> Result<Admission<'a, S::Rules>, ErrorOf<S>> {
-        let caller = self.caller.as_ref();
         Ok(Admission {
-            caller: caller.ok_or(RequestError::Unauthenticated)?,
+            caller: self.caller.as_ref().ok_or(RequestError::Unauthenticated)?,
             rules,
             observed: *self.clients.observed(),
         })
@@ -342,18 +347,19 @@ impl<S: Service> Connection<S> {
         })
     }
 
-    /// The sender of a request that was admitted.
+    /// Returns the client's identity. Call it only for an admitted request.
     fn caller(&self) -> Caller {
         self.caller.clone().expect("admission needs a caller")
     }
 
     /// The name of the user; empty without TLS.
     fn user(&self) -> Bytes {
-        let caller = self.caller.as_ref();
-        caller.map_or_else(Bytes::new, |caller| caller.user.clone())
+        self.caller
+            .as_ref()
+            .map_or_else(Bytes::new, |caller| caller.user.clone())
     }
 
-    /// Passes a request about a stream to the node loop, which has the state.
+    /// Passes a stream request to the node loop, which owns the state.
     async fn pass_stream(
         &self,
         request: <S::Rules as Admit>::Stream,
@@ -369,14 +375,14 @@ impl<S: Service> Connection<S> {
         self.inbox.send(request).await.map_err(|_| Closed)
     }
 
-    /// Runs a command of an operator in a separate task, because it may take long.
+    /// Runs an admin command in a separate task, because it may take long.
     fn administer(&self, admin: Admin, responder: Responder<ProtocolOf<S>>) {
         let clients = self.clients.clone();
         let inbox = self.inbox.clone();
         let caller = self.caller();
 
         tokio::spawn(async move {
-            // Each command depends on the members that the one before has left.
+            // Admin commands run one at a time, because each builds on the previous membership.
             let turn = clients.operator.lock().await;
             let done = admin::run(&clients, &inbox, &caller, admin).await;
             drop(turn);
@@ -386,8 +392,7 @@ impl<S: Service> Connection<S> {
         });
     }
 
-    /// Answers with a chunk of a backup in a separate task, because the chunk may not be encoded
-    /// yet.
+    /// Responds with a backup chunk from a separate task, because the chunk may not be encoded yet.
     fn back_up(&self, request: BackupRequest, responder: Responder<ProtocolOf<S>>) {
         let clients = self.clients.clone();
         let inbox = self.inbox.clone();
@@ -420,7 +425,7 @@ impl<S: Service> Connection<S> {
         }
 
         if !statuses.is_empty() {
-            // Measured here, because the node loop must not wait for the disk.
+            // Measure the disk usage here, because the node loop must not wait for the disk.
             let request = LoopRequest::Status(StatusRequest {
                 user: self.user(),
                 disk_bytes: self.clients.disk_use.bytes().await,
@@ -429,7 +434,7 @@ impl<S: Service> Connection<S> {
             self.inbox.send(request).await.map_err(|_| Closed)?;
         }
 
-        // The responses could not be delivered any more.
+        // Stop if responses can no longer be delivered.
         if self.outgoing.is_closed() {
             return Err(Closed);
         }

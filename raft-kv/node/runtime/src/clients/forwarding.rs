@@ -27,11 +27,11 @@ use crate::peers::Dialer;
 use crate::peers::routes::Route;
 use crate::service::Service;
 
-/// What is left to do for a connection that has asked for forwarding.
+/// The outcome of a client's request to forward its connection.
 pub(super) enum Forwarding {
-    /// It was refused, or was forwarded until it ended.
+    /// The request was rejected, or the connection was forwarded until it ended.
     Ended,
-    /// This node is the member that the client wants.
+    /// This node is the requested member, so it serves the connection itself.
     ServeHere,
 }
 
@@ -61,8 +61,9 @@ async fn forward<S: Service>(
     address: &str,
 ) -> Result<Forwarding, String> {
     // The member trusts the certificate of this node, so this node must check who the client is.
-    let caller = identify(client).filter(|caller| clients.admits(caller));
-    let caller = caller.ok_or("the client is not authenticated")?;
+    let caller = identify(client)
+        .filter(|caller| clients.admits(caller))
+        .ok_or("the client is not authenticated")?;
 
     let dialer = clients.dialer.get().ok_or("this node is starting")?;
     let route = dialer.routes.find(address);
@@ -72,7 +73,7 @@ async fn forward<S: Service>(
         return Ok(Forwarding::ServeHere);
     };
 
-    // It takes two sockets, so it counts as two connections of its user.
+    // A forwarded connection takes two sockets, so it counts as two connections of its user.
     let open = || ConnectionQuota::open(clients.quota.clone(), caller.user.clone(), 0);
     let (quota, _second) = open().zip(open()).ok_or("too many connections")?;
     let _slot = clients.quota.try_take_socket().ok_or("too many sockets")?;
@@ -82,29 +83,32 @@ async fn forward<S: Service>(
     } else {
         client.hello.application.clone()
     };
-    let dial = dial(dialer, node, hello, client.version);
-    let dial = dial.transport(same_security(dialer, client));
-    let mut member = dial.connect(&address).await.map_err(|it| it.to_string())?;
+    let dial = dial(dialer, node, hello, client.version).transport(same_security(dialer, client));
+    let mut member = dial
+        .connect(&address)
+        .await
+        .map_err(|error| error.to_string())?;
     confirm(client, member.version)?;
 
     tokio::select! {
         () = pass_requests(&mut client.receiver, &member.sender) => {}
         () = pass_responses(&mut member.receiver, &client.sender, &quota) => {}
-        // The client's connection ends in the same way, in `port`.
+        // Stop when the member connection is outdated. `port` watches the client's connection.
         () = dialer.transport.outdated(&member.security) => {}
     }
     Ok(Forwarding::Ended)
 }
 
+/// Tells the client that its connection has reached the member, and with which protocol version.
 fn confirm(client: &Link, version: u16) -> Result<(), String> {
     let body = encode_confirmation(ProtocolVersion::negotiated(version));
-    let sent = client
+    client
         .sender
-        .try_send(wire::kind::FORWARDED, NOT_ASKED, body);
-    sent.map_err(|error| error.to_string())
+        .try_send(wire::kind::FORWARDED, NOT_ASKED, body)
+        .map_err(|error| error.to_string())
 }
 
-/// Connects to a member as a client, with no newer protocol than `version_max`.
+/// Prepares a client connection to a member, with a protocol version of at most `version_max`.
 fn dial(dialer: &Dialer, node: NodeId, hello: Bytes, version_max: u16) -> Dial {
     let identity = ProcessIdentity {
         cluster: dialer.handshake.local().identity.cluster,
@@ -127,8 +131,9 @@ fn dial(dialer: &Dialer, node: NodeId, hello: Bytes, version_max: u16) -> Dial {
         .handshakes_in(dialer.runtime.clone())
 }
 
-/// The transport that is as secure as the connection of a client. During a migration to TLS, a
-/// token must not be sent in the clear, and an anonymous client must not get this node's identity.
+/// Returns a transport that uses TLS exactly if the client's connection does. During a migration to
+/// TLS, a token must not be sent in the clear, and an anonymous client must not get this node's
+/// identity.
 fn same_security(dialer: &Dialer, client: &Link) -> Arc<dyn Transport> {
     if client.security.tls {
         let always = watch::channel(true).1;
@@ -138,7 +143,8 @@ fn same_security(dialer: &Dialer, client: &Link) -> Arc<dyn Transport> {
     }
 }
 
-/// Waits while the member reads no requests, so its backpressure reaches the client.
+/// Relays the client's requests to the member. Waits while the member does not read, so that the
+/// member's backpressure reaches the client.
 async fn pass_requests(client: &mut Receiver, member: &Sender) {
     while let Ok(frames) = client.recv_many().await {
         for frame in frames {
@@ -147,12 +153,13 @@ async fn pass_requests(client: &mut Receiver, member: &Sender) {
                 return;
             }
         }
-        // Other connections get a turn.
+        // Let other connections run.
         yield_now().await;
     }
 }
 
-/// Ends if a user who does not read its responses has used up its share of the memory.
+/// Relays the member's responses to the client. Stops if a user who does not read its responses has
+/// used up its share of the memory.
 async fn pass_responses(member: &mut Receiver, client: &Sender, quota: &ConnectionQuota) {
     while let Ok(frames) = member.recv_many().await {
         let bytes = frames.iter().map(|frame| frame.body.len()).sum();
@@ -189,7 +196,7 @@ impl ForwardingCheck {
     /// overloaded. Also succeeds without a Raft connection, which other checks report.
     ///
     /// # Errors
-    /// Why no connection is possible.
+    /// Returns the connection error if the leader cannot be reached.
     pub async fn reach(&self, leader: &str) -> Result<(), ConnectError> {
         let Some(Route::Peer { node, address }) = self.0.routes.find(leader) else {
             return Ok(());

@@ -1,5 +1,5 @@
-//! Clients in the process of the node: of the program that runs it, and of its HTTP server.
-//! Their requests to this node need no socket, and are not encoded.
+//! In-process clients: those of the application that embeds the node, and of its HTTP server. Their
+//! requests to this node need no socket, and are not encoded.
 
 use std::net::SocketAddr;
 use std::sync::{Arc, Weak};
@@ -27,23 +27,24 @@ use crate::monitoring::status::ClusterView;
 use crate::port::security::NodeSecurity;
 use crate::service::{ProtocolOf, Service};
 
-/// The most requests that are processed together.
+/// The maximum number of requests that are processed as one batch.
 const REQUESTS_MAX: usize = 256;
-/// The most responses that are passed on together. Their receivers can then send the next requests
-/// before the rest is passed on.
+/// The maximum number of responses that are delivered as one batch. Their receivers can then send
+/// the next requests before the remaining responses are delivered.
 const RESPONSES_MAX: usize = 32;
 
-/// Makes clients in this process.
+/// A factory for clients that run in the node's process.
 pub struct LocalClients<S: Service> {
     node: u64,
     /// The address at which this process reaches the node.
     pub address: String,
-    /// Not held, because the node waits until its last connection has ended.
+    /// The shared client state. The reference is weak, because a stopping node waits until its last
+    /// connection has ended.
     clients: Weak<Clients<S>>,
     inbox: RequestQueue<S>,
     transport: Arc<dyn Transport>,
     pub security: Arc<NodeSecurity>,
-    /// The budgets of the node. A front end adds its own.
+    /// The node's memory budgets. A front end adds its own budgets here.
     pub budgets: Arc<Budgets>,
     /// The newest view of the cluster.
     pub view: watch::Receiver<ClusterView>,
@@ -92,13 +93,14 @@ impl<S: Service> LocalClients<S> {
         }
     }
 
-    /// The rules that this node knows. None before its first round, and after its end.
+    /// Returns the newest access rules. `None` before the first round of the node loop, and after
+    /// the node has stopped.
     pub fn rules(&self) -> Option<S::Rules> {
         self.clients.upgrade()?.rules()
     }
 
-    /// Makes a client for the user in `options`, or for the node itself if there is none. Must be
-    /// called in a tokio runtime.
+    /// Creates a client for the user in `options`, or for the node itself if there is no user. Must
+    /// be called in a tokio runtime.
     pub fn connect(
         &self,
         endpoints: Vec<String>,
@@ -108,12 +110,12 @@ impl<S: Service> LocalClients<S> {
         Client::in_process(node, self.transport(), endpoints, options)
     }
 
-    /// How a client of this process reaches the other nodes.
+    /// Returns the transport with which in-process clients reach the other nodes.
     pub fn transport(&self) -> Arc<dyn Transport> {
         self.transport.clone()
     }
 
-    /// This node, for a client with these options.
+    /// Returns an in-process endpoint of this node, which serves the user in `options`.
     pub fn local_node(&self, options: &Options) -> Arc<dyn LocalNode<ProtocolOf<S>>> {
         let user = options.machine.user.clone();
         let caller = match (user.is_empty(), self.security.authenticates()) {
@@ -137,7 +139,7 @@ impl<S: Service> LocalClients<S> {
         })
     }
 
-    /// Whether an address is that of this node, as far as it knows.
+    /// Whether `address` is known to be this node's own address.
     fn is_here(&self, address: &str) -> bool {
         let view = self.view.borrow();
         let leads = view.leader == Some(NodeId(self.node));
@@ -145,7 +147,7 @@ impl<S: Service> LocalClients<S> {
     }
 }
 
-/// The node, for the clients of one caller.
+/// An in-process endpoint of the node, which serves all requests as one caller.
 struct ForCaller<S: Service> {
     local: LocalClients<S>,
     caller: Caller,
@@ -203,7 +205,7 @@ impl<P: Protocol> Source<P> for mpsc::UnboundedReceiver<(u64, Request<P>)> {
 
         let arrived = |(request_id, request)| {
             let command = match &request {
-                // Encoded even without a socket, because the log needs the bytes.
+                // Encode the command even without a socket, because the log needs the bytes.
                 Request::Write(command) => wire::encode_command(command),
                 _ => Bytes::new(),
             };
@@ -218,7 +220,7 @@ impl<P: Protocol> Source<P> for mpsc::UnboundedReceiver<(u64, Request<P>)> {
     }
 }
 
-/// Passes responses to the client until no further one is possible.
+/// Delivers responses to the in-process client until their channel closes.
 async fn pass_on<P: Protocol>(
     mut responses: mpsc::UnboundedReceiver<Outgoing<P>>,
     traffic: &Traffic,

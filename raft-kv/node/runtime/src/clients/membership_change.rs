@@ -1,4 +1,4 @@
-//! Computes the membership changes for the commands of operators.
+//! Validates an operator's member commands, and translates them into Raft membership changes.
 
 use raft_core::{
     ChangeStep, Member, MemberId, MemberRole, Membership, MembershipChange, NodeId, Status,
@@ -11,26 +11,26 @@ use raft_node_replica::{NotApplied, convert, pause_replacements};
 use crate::peers::FoundNode;
 use crate::peers::verification::Process;
 
-/// A change that an operator asks for.
+/// A membership change as an operator requests it.
 #[derive(Clone, Debug)]
 pub(crate) enum MemberCommand {
     Add {
-        /// The node that answers at the address.
+        /// The node that responded at `address`.
         node: FoundNode,
         /// Whether the operator has given the id of the node. Some clients give only an address.
         is_named: bool,
         address: String,
         role: NewRole,
-        /// Whether to replace a member that still answers.
+        /// Whether to replace a member even if it is still reachable.
         force: bool,
     },
-    /// Adds a member at an address at which no node answers.
+    /// Adds a member at an address where no node is running yet.
     AddUnstarted {
-        /// None to let the cluster choose.
+        /// The new member's id. `None` lets the cluster choose the id.
         id: Option<NodeId>,
         address: String,
         role: NewRole,
-        /// Why no node was found.
+        /// Why no node was found at `address`.
         why_silent: String,
     },
     Promote {
@@ -39,12 +39,12 @@ pub(crate) enum MemberCommand {
     Update {
         id: u64,
         address: String,
-        /// The node that answers at the address. None if that does not matter.
+        /// The result of probing the new address. `None` if the update is forced.
         node: Option<Result<FoundNode, NotApplied>>,
     },
     Remove {
         id: u64,
-        /// Whether the remaining voters may be without a majority that answers.
+        /// Whether to remove the member even if no quorum of the remaining voters is reachable.
         force: bool,
     },
     SetStandby {
@@ -65,17 +65,17 @@ pub(crate) enum MemberCommand {
 pub(crate) enum NewRole {
     Voter,
     Standby,
-    /// A node that is or was a member keeps its role.
+    /// A learner. A node that is or was a member keeps its role instead.
     Learner,
 }
 
-/// The change, or none if the membership is already as requested.
+/// The membership change to propose, or `None` if the membership is already as requested.
 type Planned = Result<Option<MembershipChange>, NotApplied>;
 
 impl MemberCommand {
-    /// Computes the change from the status of the leader. A member that has been silent for
-    /// `unreachable_after_ticks` does not count as reachable. `process_of` returns the process at
-    /// a member's address, if it is the leader, or the leader is connected to it.
+    /// Computes the membership change from the leader's status. A member that has been silent for
+    /// `unreachable_after_ticks` counts as unreachable. `process_of` returns the process at a
+    /// member's address, if that member is the leader or is connected to the leader.
     pub(crate) fn plan(
         &self,
         status: &Status,
@@ -122,7 +122,7 @@ impl MemberCommand {
             Self::Promote { id } => promote(now, *id),
             Self::Update { id, address, node } => {
                 let change = update(now, *id, address)?;
-                // A member that already has this address need not answer there.
+                // A member that already has this address need not be reachable there.
                 if let (Some(_), Some(node)) = (&change, node) {
                     let found = node.clone()?;
                     check_found(now, found.member, address)?;
@@ -148,7 +148,7 @@ impl MemberCommand {
     }
 }
 
-/// Whether a member was heard from recently, or is this leader.
+/// Whether `member` is the leader itself, or has recently sent a message to the leader.
 fn answers(status: &Status, member: NodeId, unreachable_after_ticks: u64) -> bool {
     member == status.identity.member.node
         || status.peers.iter().any(|peer| {
@@ -176,7 +176,7 @@ fn check_found(now: &Membership, found: MemberId, address: &str) -> Result<(), N
     }
 }
 
-/// Refuses to give a member's address to a copy while the `original` still runs.
+/// Rejects moving a member to a process with a copy of its data directory while `original` runs.
 fn check_not_copy(
     found: &FoundNode,
     original: Option<Process>,
@@ -186,7 +186,7 @@ fn check_not_copy(
         return Ok(());
     }
 
-    // Refuse it only for now: the original may have just been stopped.
+    // The error is retryable, because the original process may have just been stopped.
     let node = found.member.node;
     not_now(
         ProblemKind::NeedsForce,
@@ -196,7 +196,8 @@ fn check_not_copy(
     )
 }
 
-/// `keeps` tells whether a member must not be replaced, because it still answers.
+/// Plans the addition of a node, which replaces a member with the same id and another incarnation.
+/// `is_protected` tells whether a member must not be replaced, because it is still reachable.
 fn add(
     now: &Membership,
     member: MemberId,
@@ -230,7 +231,7 @@ fn add(
     };
 
     let there_id = member_id(member.node, there);
-    // It has the same data directory, so only its role may change.
+    // The node has the member's data directory, so only its role may change.
     if there_id == member {
         let at = address_of(there);
         if at != address {
@@ -252,7 +253,7 @@ fn add(
         check_not_voter(now, there_id)?;
     }
     if keeps(member.node) {
-        // Refuse it only for now: if the member has just stopped, it was heard a moment ago.
+        // The error is retryable, because a member that has just stopped still seems reachable.
         return not_now(
             ProblemKind::NeedsForce,
             &format!(
@@ -278,8 +279,8 @@ fn add(
     }))
 }
 
-/// The id for a node that does not run: that of the member with its address, or the one after the
-/// highest that the cluster remembers.
+/// Chooses the id for an unstarted node: the id of the member at `address`, or else one more than
+/// the highest id that the cluster remembers.
 fn id_for(now: &Membership, address: &str) -> Result<NodeId, NotApplied> {
     if let Some(node) = node_at(now, address) {
         return Ok(node);
@@ -296,7 +297,7 @@ fn id_for(now: &Membership, address: &str) -> Result<NodeId, NotApplied> {
     }
 }
 
-/// Refuses to add a running member again, at another address where no node answers.
+/// Rejects adding a running member again at another address, where no node responds.
 fn check_same_address(now: &Membership, node: NodeId, address: &str) -> Result<(), NotApplied> {
     match now.member(node).map(address_of) {
         Some(at) if at != address => conflict(
@@ -309,7 +310,7 @@ fn check_same_address(now: &Membership, node: NodeId, address: &str) -> Result<(
     }
 }
 
-/// Adds a member whose node does not run. It never replaces one that has a data directory.
+/// Plans the addition of an unstarted member. It never replaces a member that has a data directory.
 fn add_unstarted(
     now: &Membership,
     node: NodeId,
@@ -318,7 +319,7 @@ fn add_unstarted(
     why_silent: &str,
 ) -> Planned {
     if now.member(node).is_some() && !is_unstarted(now, node) {
-        // Refuse it only for now: the node may have just been started.
+        // The error is retryable, because the node may have just been started.
         return not_now(
             ProblemKind::MustJoin,
             &format!(
@@ -339,8 +340,8 @@ fn promote(now: &Membership, id: u64) -> Planned {
     Ok(promotion(now, member, there))
 }
 
-/// Makes a learner a voter as soon as it has caught up. None if it is a voter already, or waits to
-/// become one.
+/// Returns the change that promotes a learner as soon as it has caught up. `None` if the member is
+/// already a voter, or already waits for its promotion.
 fn promotion(now: &Membership, member: MemberId, there: &Member) -> Option<MembershipChange> {
     let learns = !now.is_voter(member) && !there.promote;
     learns.then(|| MembershipChange::of(ChangeStep::Role(member, MemberRole::Promotable)))
@@ -372,7 +373,7 @@ fn set_standby(now: &Membership, id: u64, standby: bool) -> Planned {
     Ok((!steps.is_empty()).then_some(MembershipChange { steps }))
 }
 
-/// Refuses to make a voter a standby, because the cluster would have fewer voters.
+/// Rejects making a voter a standby, because the cluster would have fewer voters.
 fn check_not_voter(now: &Membership, member: MemberId) -> Result<(), NotApplied> {
     match (now.is_voter(member), member.node) {
         (true, id) => refuse(format!(
@@ -382,7 +383,8 @@ fn check_not_voter(now: &Membership, member: MemberId) -> Result<(), NotApplied>
     }
 }
 
-/// `answers` tells whether a voter was heard from recently.
+/// Plans the removal of a member. Unless `force` is set, a quorum of the remaining voters must be
+/// reachable.
 fn remove(now: &Membership, id: u64, force: bool, answers: impl Fn(NodeId) -> bool) -> Planned {
     if now.removed().contains(&NodeId(id)) {
         return Ok(None);
@@ -405,7 +407,7 @@ fn remove(now: &Membership, id: u64, force: bool, answers: impl Fn(NodeId) -> bo
 
     let answering = left.iter().filter(|voter| answers(**voter)).count();
     if now.is_voter(member) && answering * 2 <= left.len() && !force {
-        // Refuse it only for now: a new leader has not heard from any member yet.
+        // The error is retryable, because a new leader has not heard from any member yet.
         return not_now(
             ProblemKind::NeedsForce,
             &format!(
@@ -458,7 +460,7 @@ fn node_at(now: &Membership, address: &str) -> Option<NodeId> {
     Some(member.node)
 }
 
-/// Refuses an address that another member has.
+/// Rejects an address that belongs to another member.
 fn check_address_unused(now: &Membership, node: NodeId, address: &str) -> Result<(), NotApplied> {
     match node_at(now, address) {
         Some(other) if other != node => refuse(format!("{address} is the address of node {other}")),
@@ -635,7 +637,7 @@ mod tests {
         assert!(
             matches!(refused, Err(NotApplied::NotNow(why)) if why.kind == ProblemKind::NeedsForce)
         );
-        // Its role may still change, and other nodes can be added.
+        // The reachable member's role may still change, and other nodes can be added.
         assert_eq!(add(&now, id(3, 3), HERE, Voter, answers), Ok(None));
         assert!(matches!(
             add(&now, id(4, 4), "h:1", Voter, answers),

@@ -1,7 +1,7 @@
 //! Metrics of client requests.
 //!
 //! Every update is a relaxed atomic addition. The clock is read once for each batch of requests and
-//! for each batch of answers.
+//! for each batch of responses.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -12,21 +12,22 @@ use tokio::time::Instant;
 use super::response::PreparedResponse;
 use crate::monitoring::{AtomicHistogram, Histogram};
 
-/// The kind of a request and the time of its arrival. It is counted when its response is sent.
+/// The kind and arrival time of a request. The metrics count the request when its response is sent.
 #[derive(Clone, Copy, Debug)]
 pub struct RequestStart {
     pub(super) kind: Kind,
     pub(super) at: Instant,
 }
 
+/// The outcome counters and the latency histogram for one kind of request.
 #[derive(Debug, Default)]
 struct Requests {
     ok: AtomicU64,
-    /// The request is invalid, or its condition does not hold.
+    /// The number of requests that were invalid, or whose condition did not hold.
     refused: AtomicU64,
-    /// The node cannot serve the request now, or is not the leader.
+    /// The number of requests that failed because the node was unavailable or not the leader.
     unavailable: AtomicU64,
-    /// The command may have been applied.
+    /// The number of commands that may or may not have been applied.
     unknown: AtomicU64,
     times: AtomicHistogram,
 }
@@ -39,7 +40,7 @@ pub struct Traffic {
     last_backup_seconds: AtomicU64,
     read: Requests,
     write: Requests,
-    /// The kinds of the service, with their names.
+    /// The name and the counters of each request kind that the service defines.
     of_service: Vec<(&'static str, Requests)>,
     admin: Requests,
 }
@@ -60,7 +61,7 @@ pub struct KindMetrics {
     pub times: Histogram,
 }
 
-/// The values of [`Traffic`] at one moment.
+/// The values of [`ClientTraffic`] at one moment.
 #[derive(Debug)]
 pub struct TrafficMetrics {
     pub received_bytes: u64,
@@ -71,7 +72,7 @@ pub struct TrafficMetrics {
 }
 
 impl Traffic {
-    /// `kinds` are the names of the kinds of the service.
+    /// Creates the counters. `kinds` names the request kinds that the service defines.
     pub fn new(kinds: &[&'static str]) -> Self {
         Self {
             of_service: kinds
@@ -82,7 +83,7 @@ impl Traffic {
         }
     }
 
-    /// The name and the counters of a kind.
+    /// Returns the label and the counters of a request kind.
     fn of(&self, kind: Kind) -> (&'static str, &Requests) {
         match kind {
             Kind::Read => ("read", &self.read),
@@ -108,7 +109,7 @@ impl Traffic {
         self.sent_bytes.fetch_add(bytes as u64, Ordering::Relaxed);
     }
 
-    /// Counts an answered request, and the time that it took.
+    /// Counts a completed request by its outcome, and records its latency.
     pub(super) fn answered<P: Protocol>(
         &self,
         start: RequestStart,
@@ -138,7 +139,7 @@ impl Traffic {
             .record(now.saturating_duration_since(start.at));
     }
 
-    /// Counts a new stream. Its duration is not recorded, because a stream has no final answer.
+    /// Counts a new stream. Its duration is not recorded, because a stream has no final response.
     pub(super) fn opened_stream(&self, kind: Kind) {
         let (_, requests) = self.of(kind);
         requests.ok.fetch_add(1, Ordering::Relaxed);
@@ -177,7 +178,7 @@ impl Traffic {
     }
 }
 
-/// Whether the state machine or its sessions refused a command.
+/// Whether the state machine or the session table rejected a command.
 fn is_refusal<P: Protocol>(response: &PreparedResponse<P>) -> bool {
     match response {
         PreparedResponse::Applied(_, output) => P::is_refusal(output),
@@ -195,7 +196,7 @@ mod tests {
     use super::*;
     use raft_node_protocol::{Header, Opaque, Response};
 
-    /// A client sends such a request again, so it was not refused.
+    /// The client retries after `NotNow`, so the request does not count as rejected.
     #[test]
     fn a_request_that_may_work_soon_counts_as_unavailable() {
         let traffic = Traffic::default();

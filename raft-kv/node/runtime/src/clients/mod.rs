@@ -1,12 +1,12 @@
-//! Serves clients: commands, reads, and requests of operators.
+//! Serves client connections: commands, reads and admin requests.
 //!
 //! Each connection has two tasks, for any number of requests. One decodes and checks the requests,
 //! and passes them to the node loop in batches. The other encodes and sends the responses. Each
 //! request gets exactly one response, unless the connection ends before.
 //!
-//! Clients connect over the network (`socket`), or from the process of the node (`in_process`): the
-//! HTTP server, and programs that run a node. Both kinds use the same `connection`.
-//! A client that cannot reach a member asks this node to pass its connection on (`forwarding`).
+//! Clients connect over the network (`socket`), or from the node's process (`in_process`): the HTTP
+//! server, and the application that embeds the node. Both kinds use the same `connection`. A client
+//! that cannot reach a member asks this node to forward its connection (`forwarding`).
 
 mod admin;
 pub(crate) mod admission;
@@ -55,13 +55,13 @@ use quota::Quota;
 use requests::{LoopRequest, RequestQueue};
 use response::header;
 
-/// The pause between the attempts of a node to catch up after its start.
+/// The delay between a node's attempts to catch up with the leader after its start.
 const CATCH_UP_PAUSE: Duration = Duration::from_millis(100);
 
-/// How long a stopped node waits until its last responses are sent.
+/// How long a stopping node waits for its connections to send their last responses.
 const LAST_RESPONSES_MAX: Duration = Duration::from_millis(300);
 
-/// Ends all connections of clients, also when it is dropped.
+/// Closes all client connections, either explicitly or when it is dropped.
 pub(crate) struct Closer {
     close: watch::Sender<bool>,
     connections: mpsc::Receiver<Infallible>,
@@ -83,45 +83,44 @@ pub(crate) struct Clients<S: Service> {
     pub(crate) budgets: Arc<Budgets>,
     quota: Arc<Quota>,
     disk_use: DiskUse,
-    /// A member that has been silent for longer does not count as reachable.
+    /// The number of ticks without a message after which a member counts as unreachable.
     pub(crate) unreachable_after_ticks: u64,
     /// Connects to other nodes. Set at the start, before the first request.
     pub(crate) dialer: OnceLock<Dialer>,
     /// Whether the addresses of members are `host:port`, and not those of a custom transport.
     uses_tcp: bool,
     backups: Arc<Backups>,
-    /// Held while a command of an operator runs, so that only one runs at a time.
+    /// Serializes admin commands: each command holds this lock while it runs.
     operator: tokio::sync::Mutex<()>,
     observed: Mutex<Observed>,
-    /// See [`Observed::has_caught_up`].
+    /// Whether the node has caught up since its start. See [`ObservedState::has_caught_up`].
     has_caught_up: AtomicBool,
-    /// See [`Self::may_lack_users`].
+    /// Whether the access rules may still be incomplete. See [`Self::may_lack_users`].
     may_lack_users: AtomicBool,
-    /// Whether access was closed when the node last stopped.
+    /// Whether authentication was enabled when the node last stopped.
     was_closed: bool,
-    /// Whether it is closed in the newest rules.
+    /// Whether authentication is enabled in the newest access rules.
     is_closed: AtomicBool,
-    /// Whether the node showed its own state after the last round of its loop.
+    /// Whether the node can serve stale reads, as of the last round of the node loop.
     readability: watch::Sender<Readability>,
-    /// The rules after the last round of the node's loop. None before the first round.
+    /// The access rules as of the last round of the node loop. `None` before the first round.
     rules: watch::Sender<Option<S::Rules>>,
     announcements: Mutex<Announcements<S>>,
     pub(crate) traffic: Arc<Traffic>,
     closing: watch::Receiver<bool>,
-    /// Each connection holds this sender. The receiver notices when the
-    /// last one is dropped.
+    /// Keeps the channel of [`ConnectionCloser`] open while any connection holds this shared state.
     _alive: mpsc::Sender<Infallible>,
 }
 
 impl<S: Service> Clients<S> {
-    /// `backend` has the initial state. The version in force is never lower than its
-    /// version, and clients may connect before the first round of the node loop.
+    /// Creates the shared state. `backend` provides the initial format versions, because clients
+    /// may connect before the first round of the node loop. The versions in force are never lower.
     pub(crate) fn new(
         config: &NodeConfig,
         backend: &BackendOf<S>,
         connections_max: usize,
     ) -> (Self, Closer) {
-        // Without TLS, and if access was open at the last stop, this node cannot miss any rights.
+        // Without TLS, and with authentication disabled at the last stop, no permissions apply.
         let was_closed = was_closed(&config.data_dir);
         let has_caught_up = !config.authenticates() && !was_closed;
 
@@ -159,7 +158,7 @@ impl<S: Service> Clients<S> {
         (clients, Closer { close, connections })
     }
 
-    /// Tries until this node has applied everything that was committed.
+    /// Retries a linearizable read until this node has applied every committed entry.
     async fn catch_up(&self, inbox: &RequestQueue<S>) {
         while !self.has_caught_up.load(Ordering::Relaxed) {
             match admin::read(inbox, Freshness::LinearizableHere, |_| ()).await {
@@ -181,17 +180,18 @@ impl<S: Service> Clients<S> {
         }
     }
 
-    /// Never poisoned, because no code panics while it holds the lock.
+    /// Locks the observed state. The lock is never poisoned, because no holder panics.
     pub(crate) fn observed(&self) -> MutexGuard<'_, Observed> {
         self.observed.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The newest rules that this node knows. None before the first round of the node loop.
+    /// Returns the newest access rules. `None` before the first round of the node loop.
     fn rules(&self) -> Option<S::Rules> {
         self.rules.borrow().clone()
     }
 
-    /// Passes the rules to the connections. Logs whether access is open or closed.
+    /// Publishes the access rules to the connections, and logs when authentication is enabled or
+    /// disabled.
     fn observe_rules(&self, rules: S::Rules, Access { version, is_closed }: Access) {
         self.rules.send_if_modified(|known| {
             if known.as_ref() == Some(&rules) {
@@ -209,9 +209,9 @@ impl<S: Service> Clients<S> {
     }
 }
 
-/// What the node calls.
+/// Methods for the node loop and the port.
 impl<S: Service> Clients<S> {
-    /// Called by the node loop after each round, with the node's current state.
+    /// Publishes the node's state to the connections. The node loop calls this after each round.
     pub(crate) fn observe(
         &self,
         replica: &ReplicaOf<S>,
@@ -221,7 +221,7 @@ impl<S: Service> Clients<S> {
         self.readability
             .send_if_modified(|known| std::mem::replace(known, readability) != readability);
 
-        // If nobody has ever defined a user, there are no rights that a replay could miss.
+        // If no user was ever defined, a replay of the log cannot miss any permissions.
         let has_no_users = S::Rules::HAS_USERS && !self.was_closed && polled.access.version == 0;
         let needs_no_leader = has_no_users && readability == Readability::Readable;
         let view = replica.view();
@@ -241,26 +241,27 @@ impl<S: Service> Clients<S> {
         }
     }
 
-    /// Whether only known users may do anything. Then connections need TLS. None if the node does
-    /// not know it yet.
+    /// Whether authentication is enabled, in which case connections need TLS. `None` if the node
+    /// does not know yet.
     pub(crate) fn is_closed(&self) -> Option<bool> {
         if !S::Rules::HAS_USERS {
             return Some(false);
         }
 
         let is_closed = self.is_closed.load(Ordering::Relaxed);
-        // A snapshot may be from before the closing.
+        // The node's snapshot may be older than the entry that enabled authentication.
         let knows = is_closed || self.has_caught_up.load(Ordering::Relaxed);
         knows.then_some(is_closed)
     }
 
-    /// Called by the node loop after [`observe`](Self::observe), if the replica has caught up.
+    /// Records that the access rules are complete. The node loop calls this after
+    /// [`publish_state`](Self::publish_state), once the replica has caught up.
     pub(crate) fn note_caught_up(&self) {
         self.may_lack_users.store(false, Ordering::Release);
     }
 
-    /// Whether the rules may lack users, tokens and rights from before the start of this node. Then
-    /// a client that they deny is told to try again. Ask this before you look at the rules.
+    /// Whether the access rules may lack users, tokens and permissions from before this node's
+    /// start. If so, a denied client is told to retry. Call this before reading the rules.
     pub(crate) fn may_lack_users(&self) -> bool {
         self.may_lack_users.load(Ordering::Acquire)
     }
@@ -275,7 +276,8 @@ impl<S: Service> Clients<S> {
         }
     }
 
-    /// Called once, when the node starts to accept connections. Ends when the node stops.
+    /// Runs the background tasks for clients until the node stops. Called once, when the node
+    /// starts to accept connections.
     pub(crate) async fn run(self: Arc<Self>, inbox: RequestQueue<S>) {
         let mut closing = self.closing.clone();
         let tasks = async { tokio::join!(self.catch_up(&inbox), self.wake_loop(&inbox)) };

@@ -1,12 +1,12 @@
-//! Limits what the requests of a connection and of a user may take. `docs/flow-control.md` has the
-//! design.
+//! Client quotas: limits on the memory and the concurrent requests of each connection and user.
+//! `docs/flow-control.md` has the design.
 //!
-//! A request holds memory of the budget `requests` until its response is sent. Without that memory,
-//! its connection is not read. A large reply takes memory of the budget `replies` when it exists.
-//! Without that, the client gets an error and repeats its request.
+//! A request holds memory from the budget `requests` until its response is sent. While that budget
+//! is exhausted, the connection is not read. A large reply takes memory from the budget `replies`
+//! once it exists. If that fails, the client gets an error and retries its request.
 //!
-//! The number of requests in progress is limited too. All connections share a thread, and a user who
-//! sends requests without a pause would otherwise keep it busy for seconds.
+//! The number of requests in progress is limited too. All connections share a thread, and a user
+//! who sends requests without a pause would otherwise keep it busy for seconds.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -16,19 +16,19 @@ use raft_node_budget::{self as budget, Account, Budget, Budgets};
 use raft_node_protocol::access::{has_limited_share, is_fair};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-/// The size of the budget `requests`.
+/// The size of the memory budget `requests`, which covers all requests in progress.
 const REQUESTS_BYTES: usize = 128 << 20;
-/// The size of the budget `replies`.
+/// The size of the memory budget `replies`, which covers the large replies that are not sent yet.
 const REPLIES_BYTES: usize = 256 << 20;
-/// The most requests of a user that are in progress. One connection may have all of them if it is in
-/// this process, because it speaks for many clients.
+/// The maximum number of requests in progress for one user. A single in-process connection may use
+/// all of them, because it serves many clients.
 pub(super) const USER_REQUESTS_MAX: usize = 4096;
-/// The most requests of a connection over the network that are in progress. If its client stalls, the
-/// other connections of the user go on.
+/// The maximum number of requests in progress on one network connection. It is below the user's
+/// limit, so that a stalled client does not block the user's other connections.
 pub(super) const SOCKET_REQUESTS_MAX: usize = USER_REQUESTS_MAX / 4;
 /// About how much memory a request takes in addition to its content, with a small reply.
 const OVERHEAD_BYTES: usize = 1024;
-/// A reply with up to this much content is small.
+/// The size up to which a reply takes no memory from the budget `replies`.
 const SMALL_REPLY_BYTES: usize = OVERHEAD_BYTES / 2;
 
 /// The limits that all connections share.
@@ -37,7 +37,7 @@ pub(super) struct Quota {
     requests: Arc<Budget>,
     replies: Arc<Budget>,
     connections_max: usize,
-    /// One for each further socket of a client, or to a member for a forwarded client.
+    /// The free slots for sockets: those of clients, and those to members for forwarded clients.
     sockets: Arc<Semaphore>,
     users: Mutex<Users>,
 }
@@ -52,7 +52,7 @@ struct Users {
 #[derive(Debug)]
 struct OfUser {
     connections: usize,
-    /// One for each further request that may be in progress. None if the user has no limit.
+    /// The user's free slots for requests in progress. `None` if the user has no limit.
     slots: Option<Arc<Semaphore>>,
 }
 
@@ -74,7 +74,7 @@ impl Quota {
         self.sockets.clone().try_acquire_owned().ok()
     }
 
-    /// Never poisoned, because no code panics while it holds the lock.
+    /// Locks the table of users. The lock is never poisoned, because no holder panics.
     fn users(&self) -> MutexGuard<'_, Users> {
         self.users.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -87,7 +87,7 @@ pub(super) struct ConnectionQuota {
     user: Bytes,
     requests: Account,
     replies: Account,
-    /// One for each further request of the connection that may be in progress.
+    /// The connection's free slots for requests in progress.
     slots: Arc<Semaphore>,
     user_slots: Option<Arc<Semaphore>>,
 }
@@ -122,8 +122,8 @@ impl ConnectionQuota {
         })
     }
 
-    /// Takes the permit for a request of this size. None if the connection or its user has reached a
-    /// limit.
+    /// Takes the permit for a request of `request_bytes`. Returns `None` if the connection or its
+    /// user has reached a limit.
     pub(super) fn try_take(&self, request_bytes: usize) -> Option<Permit> {
         let slot = self.slots.clone().try_acquire_owned().ok()?;
         let user_slot = match &self.user_slots {
@@ -135,16 +135,19 @@ impl ConnectionQuota {
     }
 
     /// Like [`try_take`](Self::try_take), but waits until enough responses have been sent. The
-    /// caller must pass all earlier requests on first, or it waits for them forever.
+    /// caller must first submit all earlier requests to the node loop, or it waits for them
+    /// forever.
     pub(super) async fn take(&self, request_bytes: usize) -> Permit {
         let acquire = async |slots: Arc<Semaphore>| {
-            let slot = slots.acquire_owned().await;
-            slot.expect("the semaphore is never closed")
+            slots
+                .acquire_owned()
+                .await
+                .expect("the semaphore is never closed")
         };
 
         let slot = acquire(self.slots.clone()).await;
         let memory = self.requests.take(request_bytes + OVERHEAD_BYTES).await;
-        // Last, because other connections need these too.
+        // Take the user's slot last, because the user's other connections need these slots too.
         let user_slot = match &self.user_slots {
             Some(slots) => Some(acquire(slots.clone()).await),
             None => None,
@@ -165,12 +168,14 @@ impl ConnectionQuota {
         }
     }
 
-    /// Takes the memory for responses of another member. None if the user has reached its limit.
+    /// Takes the memory for responses that are forwarded from another member. Returns `None` if the
+    /// user has reached its limit.
     pub(super) fn try_take_forwarded(&self, bytes: usize) -> Option<budget::Permit> {
         self.replies.try_take(bytes)
     }
 
-    /// Whether no request is in progress. The connection may have `requests_max` of them.
+    /// Whether no request is in progress. `requests_max` is the limit that the connection was
+    /// opened with.
     pub(super) fn is_idle(&self, requests_max: usize) -> bool {
         self.slots.available_permits() == requests_max
     }
@@ -182,7 +187,7 @@ impl Drop for ConnectionQuota {
         users.connections -= 1;
         if let Some(of_user) = users.map.get_mut(&self.user) {
             of_user.connections -= 1;
-            // Otherwise, the map would grow with every user that ever connected.
+            // Remove the entry, or the map would grow with every user that ever connected.
             if of_user.connections == 0 {
                 users.map.remove(&self.user);
             }
@@ -190,7 +195,7 @@ impl Drop for ConnectionQuota {
     }
 }
 
-/// The permit of a request. It is given back when dropped, which is when the response is sent.
+/// A request's share of the quotas. It is dropped, and so released, when the response is sent.
 #[derive(Debug)]
 pub struct Permit {
     _slots: (OwnedSemaphorePermit, Option<OwnedSemaphorePermit>),
@@ -198,16 +203,16 @@ pub struct Permit {
     reply: Reply,
 }
 
-/// The memory for a reply.
+/// The memory that is reserved for a reply.
 #[derive(Debug)]
 enum Reply {
-    /// It needs none so far, and would take it from this account.
+    /// No memory is reserved yet. A large reply would take it from this account.
     Small(Account),
     Large(budget::Permit),
 }
 
 impl Permit {
-    /// Takes the memory for a reply with this much content. Returns false if there is none.
+    /// Reserves memory for a reply of `reply_bytes`. Returns false if the budget is exhausted.
     pub(super) fn grow_to(&mut self, reply_bytes: usize) -> bool {
         let larger = match &self.reply {
             Reply::Small(_) if reply_bytes <= SMALL_REPLY_BYTES => return true,
@@ -254,7 +259,7 @@ mod tests {
         assert!(common.users().map.is_empty());
     }
 
-    /// Otherwise, one user could keep the thread of all connections busy for seconds.
+    /// Without this limit, one user could keep the thread of all connections busy for seconds.
     #[test]
     fn a_user_has_a_limited_number_of_requests_in_progress() {
         let common = quota(100);
@@ -268,13 +273,14 @@ mod tests {
         permits[0].pop();
         assert!(eve[4].try_take(0).is_some());
 
-        // Clients without TLS are no users.
+        // Clients without TLS have no user, so the limit per user does not apply.
         let clients: Vec<_> = (0..5).map(|_| connect(&common, "")).collect();
         let permits: Vec<_> = clients.iter().map(|client| take_all(client, 0)).collect();
         assert!(permits.iter().all(|permits| permits.len() == 1024));
     }
 
-    /// Otherwise, clients that do not read large replies could fill the memory, or stop others.
+    /// Clients that do not read large replies must neither exhaust the memory nor block other
+    /// users.
     #[test]
     fn unread_replies_stop_only_further_large_replies_of_their_user() {
         let common = quota(10);

@@ -1,4 +1,4 @@
-//! What connections pass to the node loop, and who waits for the result.
+//! The requests that connections send to the node loop, and the waiters for their results.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Weak};
@@ -18,30 +18,30 @@ use super::responder::Responder;
 use super::response::{for_command, not_applied};
 use crate::service::{Admit, BackendOf, Context, ErrorOf, ProtocolOf, Right, Service};
 
-/// The queue of the node loop for requests.
+/// The sending end of the node loop's request queue.
 pub(crate) type RequestQueue<S> = mpsc::Sender<LoopRequest<S>>;
 
-/// A command as the log holds it, and who waits for its result.
+/// An encoded command, and the waiter for its result.
 pub type Write<P> = (Bytes, ClientWrite<P>);
 
 /// A copy of the state for a backup. None while a snapshot replaces the state.
 pub(crate) type BackupState = Option<(SnapshotHead, StateSnapshot)>;
 
-/// What the node loop has to do for clients or operators.
+/// A request to the node loop, on behalf of a client or an operator.
 pub(crate) enum LoopRequest<S: Service> {
-    /// Apply commands, and read.
+    /// Propose a batch of commands, and serve a batch of reads.
     Batch {
         writes: Vec<Write<ProtocolOf<S>>>,
         reads: Vec<ReadRequest<ClientRead<S>>>,
     },
-    /// Apply a command, if this node leads in that term.
+    /// Propose a command, but only if this node is the leader of `term`.
     WriteInTerm {
         term: Term,
         write: Write<ProtocolOf<S>>,
     },
     Stream(StreamRequest<S>),
     Status(StatusRequest<S>),
-    /// Copy the state for a backup, if the rights in it allow that to the caller.
+    /// Take an image of the state for a backup, if that state gives the caller permission.
     Backup {
         caller: Caller,
         answer: oneshot::Sender<Result<BackupState, ErrorOf<S>>>,
@@ -51,24 +51,24 @@ pub(crate) enum LoopRequest<S: Service> {
         change: MemberCommand,
         answer: oneshot::Sender<ChangeOutcome>,
     },
-    /// Transfer leadership, to this node or to the most suitable one.
+    /// Transfer leadership to the node `to`, or else to the most suitable node.
     Transfer {
         to: Option<NodeId>,
         answer: oneshot::Sender<Result<NodeId, NotApplied>>,
     },
-    /// Report on the check of the files, if the rights allow that to the caller.
+    /// Return the scrub report, if the caller has permission.
     CheckFiles {
         caller: Caller,
-        /// Whether to start one first.
+        /// Whether to start a scrub first.
         start: bool,
         answer: oneshot::Sender<Result<Option<FileCheck>, ErrorOf<S>>>,
     },
-    /// Begin a round, because there is work that had to wait.
+    /// Start a round of the node loop, because deferred work can continue.
     Wake,
 }
 
 impl<S: Service> LoopRequest<S> {
-    /// The number of requests in it.
+    /// The number of client requests that this message carries.
     pub(crate) fn count(&self) -> usize {
         match self {
             Self::Batch { writes, reads } => writes.len() + reads.len(),
@@ -88,31 +88,31 @@ pub(crate) struct StatusRequest<S: Service> {
 /// The outcome of a membership change.
 #[derive(Debug)]
 pub(crate) enum ChangeOutcome {
-    /// It is committed, or was not needed. The status is that of the leader afterwards.
+    /// The change is committed, or was not needed. `status` is the leader's status afterwards.
     Done { changed: bool, status: Box<Status> },
     /// An earlier change is still in progress.
     InProgress,
-    /// It was certainly not made.
+    /// The change was certainly not made.
     NotMade(NotApplied),
-    /// It may have been made, or may be made later.
+    /// The change may have been made, or may be made later.
     Unknown,
 }
 
-/// Someone who waits for the result of a command.
+/// Where to send the result of a command.
 #[derive(Debug)]
 pub enum ClientWrite<P: Protocol> {
-    /// A client.
+    /// The connection of the client that sent the command.
     Client(Responder<P>),
-    /// A client that gets this error when another command has ended. So it sees what that command
-    /// has changed.
+    /// A client whose write was rejected. It gets the error only after another command has
+    /// completed, so that it sees that command's effect.
     Refused(Box<(Responder<P>, RequestError<P::Error>)>),
-    /// A write that has its turn.
+    /// A write that fair queueing has admitted. It holds its permit until it completes.
     Holding(Box<ClientWrite<P>>, WorkPermit),
-    /// A function of this process.
+    /// A caller within this process, which uses no client connection.
     Process(oneshot::Sender<Result<(LogId, EntryReply), WriteFailure>>),
 }
 
-/// Counts the work of a write until it is dropped, which is when the write has its result.
+/// Counts the cost of a write as in progress. It is dropped when the write completes.
 #[derive(Debug)]
 pub struct WorkPermit {
     in_progress: Arc<AtomicUsize>,
@@ -120,7 +120,7 @@ pub struct WorkPermit {
 }
 
 impl WorkPermit {
-    /// Adds `work` to `in_progress`.
+    /// Creates a permit that adds `work` to the counter `in_progress` until it is dropped.
     pub fn new(in_progress: Arc<AtomicUsize>, work: usize) -> Self {
         in_progress.fetch_add(work, Ordering::Relaxed);
         Self { in_progress, work }
@@ -133,23 +133,23 @@ impl Drop for WorkPermit {
     }
 }
 
-/// A function that gets the state, or the reason why it cannot be read.
+/// A callback that receives the state, or the reason why the state cannot be read.
 pub type ReadCallback<S> = Box<dyn FnOnce(Result<&BackendOf<S>, NotApplied>) + Send>;
 
-/// Someone who waits for a read.
+/// Where to send the result of a read.
 pub enum ClientRead<S: Service> {
-    /// A client that waits for the answer of the service.
+    /// A client that waits for the service's reply.
     Client(PendingRead<S::Rules>),
     /// A client that only asks whether a read succeeds.
     Confirm {
         caller: Caller,
         responder: Responder<ProtocolOf<S>>,
     },
-    /// A function of this process.
+    /// A caller within this process, which uses no client connection.
     Process(ReadCallback<S>),
 }
 
-/// The read of a client, until it is answered.
+/// A client's read that has not been served yet.
 #[derive(Debug)]
 pub struct PendingRead<A: Admit> {
     pub request: A::Read,
@@ -157,7 +157,7 @@ pub struct PendingRead<A: Admit> {
     pub responder: Responder<A::Protocol>,
 }
 
-/// A request about a stream, on its way to the service.
+/// A request to open, change or end a stream, which the node loop passes to the service.
 pub struct StreamRequest<S: Service> {
     pub request: <S::Rules as Admit>::Stream,
     pub caller: Caller,
@@ -175,7 +175,7 @@ impl<P: Protocol> ClientWrite<P> {
         matches!(self, Self::Client(client) if client.is_closed())
     }
 
-    /// Passes the result on.
+    /// Sends the command's result to the waiter.
     pub fn done(self, header: Header, result: Result<(LogId, EntryReply), WriteFailure>) {
         match self {
             Self::Client(client) => client.respond(for_command(header, result)),
@@ -185,11 +185,13 @@ impl<P: Protocol> ClientWrite<P> {
             }
             // Dropping the permit lets the next write begin.
             Self::Holding(write, _permit) => write.done(header, result),
-            Self::Process(waits) => drop(waits.send(result)),
+            Self::Process(sender) => {
+                let _ = sender.send(result);
+            }
         }
     }
 
-    /// The client that waits, or the function of this process.
+    /// Returns the waiting client's responder, or the waiter itself if it has no client connection.
     pub fn into_client(self) -> Result<Responder<P>, Self> {
         match self {
             Self::Client(client) => Ok(client),
@@ -201,15 +203,15 @@ impl<P: Protocol> ClientWrite<P> {
 }
 
 impl<S: Service> ClientRead<S> {
-    /// A waiter that only reports whether the read succeeds.
+    /// Creates a waiter that only reports whether the read succeeds.
     pub(crate) fn notify(whether: oneshot::Sender<Result<(), NotApplied>>) -> Self {
         Self::Process(Box::new(move |state| {
-            drop(whether.send(state.map(|_| ())));
+            let _ = whether.send(state.map(|_| ()));
         }))
     }
 
-    /// Answers from the current state. If the read has to wait for the next entry, returns the
-    /// request for that.
+    /// Serves the read from the current state. If the read has to wait for the next entry, returns
+    /// a new request for it.
     #[must_use]
     pub fn answer(
         self,
@@ -220,7 +222,7 @@ impl<S: Service> ClientRead<S> {
             Self::Client(read) => {
                 let waiting = service.answer_read(read, context)?;
                 return Some(ReadRequest {
-                    // Its leadership is confirmed already.
+                    // Leadership was already confirmed for this read.
                     freshness: Freshness::Stale,
                     min_applied: context.view().applied.plus(1),
                     waiter: Self::Client(waiting),
@@ -235,7 +237,7 @@ impl<S: Service> ClientRead<S> {
         None
     }
 
-    /// Passes an error on.
+    /// Fails the read, and sends the reason to the waiter.
     pub fn fail(self, header: Header, why: NotApplied) {
         match self {
             Self::Client(PendingRead { responder, .. }) | Self::Confirm { responder, .. } => {

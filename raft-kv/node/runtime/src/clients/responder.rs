@@ -1,4 +1,4 @@
-//! The way of a response from the node loop to its connection.
+//! `Responder`: carries a response from the node loop to the client's connection.
 
 use std::fmt;
 use std::sync::Arc;
@@ -10,10 +10,10 @@ use super::metrics::RequestStart;
 use super::quota::Permit;
 use super::response::PreparedResponse;
 
-/// The channel for the responses of a connection.
+/// The sending end of a connection's response queue.
 pub type Outlet<P> = mpsc::UnboundedSender<Outgoing<P>>;
 
-/// A response for the task that encodes and sends it.
+/// A queued response, which the connection's sending task will encode and send.
 #[derive(Debug)]
 pub struct Outgoing<P: Protocol> {
     pub request_id: u64,
@@ -21,28 +21,28 @@ pub struct Outgoing<P: Protocol> {
     pub held: Held,
 }
 
-/// What a response keeps until it is sent.
+/// The resources that a response holds until it is sent.
 #[derive(Debug)]
 pub enum Held {
     /// The request's share of the quotas, and its data for the metrics.
     Request(Permit, Option<RequestStart>),
-    /// What the service counts for a message of a stream.
+    /// The size of a stream message, which the service counts for flow control.
     Stream(InFlight),
-    /// Nothing, because the response is small and sent only once.
+    /// No resources, because the response is small and sent only once.
     Nothing,
 }
 
-/// Gets the size of each message of a stream that is no longer in flight.
+/// A callback that receives the size of each stream message that is no longer in flight.
 pub type OnSent = Arc<dyn Fn(u64) + Send + Sync>;
 
-/// The size of a message of a stream. Dropping it reports the message as sent.
+/// A guard for a stream message that is not sent yet. Dropping it reports the message as sent.
 pub struct InFlight {
     pub bytes: u64,
     pub on_sent: OnSent,
 }
 
 impl InFlight {
-    /// Drops it without a report.
+    /// Drops the guard without reporting the message as sent.
     pub fn cancel(mut self) {
         self.bytes = 0;
     }
@@ -68,7 +68,8 @@ pub struct Responder<P: Protocol> {
     pub request_id: u64,
     outgoing: Outlet<P>,
     permit: Permit,
-    /// Data for the metrics. None if the request could not be decoded, or was counted before.
+    /// The request's kind and arrival time, for the metrics. `None` if the request could not be
+    /// decoded, or was already counted.
     pub(super) start: Option<RequestStart>,
 }
 
@@ -96,7 +97,7 @@ impl<P: Protocol> Responder<P> {
         }
     }
 
-    /// The channel of the connection, for the messages of a stream.
+    /// Returns the connection's response queue, for the messages of a stream.
     pub fn outlet(&self) -> Outlet<P> {
         self.outgoing.clone()
     }
@@ -106,20 +107,20 @@ impl<P: Protocol> Responder<P> {
         self.outgoing.is_closed()
     }
 
-    /// Takes the memory for a reply that has to wait before it is complete. Returns false if there
-    /// is none.
+    /// Reserves memory for a reply that has to wait before it is complete. Returns false if the
+    /// budget is exhausted.
     #[must_use]
     pub fn reserve(&mut self, content_bytes: usize) -> bool {
         self.permit.grow_to(content_bytes)
     }
 
-    /// Sends the response.
+    /// Sends a reply or an error to the client.
     pub fn send(self, header: Header, body: Result<Reply<P>, RequestError<P::Error>>) {
         self.respond(PreparedResponse::Response(Response { header, body }));
     }
 
-    /// Sends the response, or an error if there is no room for it. It is dropped if the connection
-    /// has ended.
+    /// Sends the response, or an error if the reply budget has no capacity for it. Sends nothing if
+    /// the connection has ended.
     pub fn respond(self, response: PreparedResponse<P>) {
         let Self {
             request_id,
@@ -158,8 +159,8 @@ fn content_bytes<P: Protocol>(response: &PreparedResponse<P>) -> usize {
     }
 }
 
-/// The error for a client that has too many unread replies. A command was applied, so the client
-/// has to repeat it with the same number.
+/// Replaces a response by an error, for a client that has too many unread replies. A command was
+/// already applied, so the client has to retry it with the same sequence number.
 fn without_capacity<P: Protocol>(response: PreparedResponse<P>) -> PreparedResponse<P> {
     let (header, error) = match response {
         PreparedResponse::Applied(header, _) => (header, RequestError::Unknown),

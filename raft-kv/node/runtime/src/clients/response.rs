@@ -29,11 +29,11 @@ impl<P: Protocol> PreparedResponse<P> {
         }
     }
 
-    /// The response as a value, for a client in this process.
+    /// Returns the decoded response, for a client in this process.
     pub fn decoded(self) -> Response<P> {
         match self {
             Self::Applied(header, output) => {
-                // This cannot fail, because this node has encoded the output.
+                // Decoding cannot fail, because this node has encoded the output.
                 let output = P::decode_output(output.whole());
                 let body = output
                     .map(Reply::Command)
@@ -53,12 +53,12 @@ impl<P: Protocol> PreparedResponse<P> {
     }
 }
 
-/// The header of every response.
+/// Builds a response header from the node's current state.
 pub fn header<S: Service>(view: &View, backend: &BackendOf<S>) -> Header {
     header_at(view, S::revision(backend))
 }
 
-/// The header of a response from a state with this revision.
+/// Builds the header of a response that was read from the state at `revision`.
 pub fn header_at(view: &View, revision: u64) -> Header {
     Header {
         cluster: view.cluster.0,
@@ -69,7 +69,7 @@ pub fn header_at(view: &View, revision: u64) -> Header {
     }
 }
 
-/// The response to a command.
+/// Builds the response to a command from its outcome.
 pub fn for_command<P: Protocol>(
     header: Header,
     result: Result<(LogId, EntryReply), WriteFailure>,
@@ -82,10 +82,10 @@ pub fn for_command<P: Protocol>(
     PreparedResponse::Response(Response { header, body })
 }
 
-/// The response to a command that was applied.
+/// Builds the response to a command that was applied.
 pub fn for_applied<P: Protocol>(header: Header, outcome: EntryReply) -> PreparedResponse<P> {
     let reply = match outcome {
-        // Such an output fits into no frame, and no retry would change that.
+        // An oversized output fits into no frame, and no retry would change that.
         EntryReply::Machine(output)
             if P::OUTPUT_BYTES_MAX.is_some_and(|max| output.byte_count() > max) =>
         {
@@ -99,7 +99,7 @@ pub fn for_applied<P: Protocol>(header: Header, outcome: EntryReply) -> Prepared
     PreparedResponse::Response(Response { header, body })
 }
 
-/// The error for a request that the replica has not carried out.
+/// Converts the reason why the replica did not execute a request into the client's error.
 pub fn not_applied<E>(why: NotApplied) -> RequestError<E> {
     match why {
         NotApplied::NotFormed(why) => RequestError::NotFormed(why),

@@ -1,4 +1,4 @@
-//! Clients that connect over the network.
+//! Serves clients that connect over the network: decodes their requests and sends the responses.
 
 use std::sync::Arc;
 
@@ -22,15 +22,15 @@ use super::responder::{Held, Outgoing};
 use super::{Clients, admission};
 use crate::service::Service;
 
-/// How many responses are encoded before other tasks get a turn.
+/// How many responses are encoded before the task yields to other tasks.
 const RESPONSES_MAX: usize = 256;
 
-/// A response with a chunk of this size counts for the limits until it is sent. Smaller ones count
-/// until they are in the queue of the connection, which holds 1 MiB.
+/// The chunk size from which a response holds its quota until it is sent. A smaller response
+/// releases its quota on entering the connection's send queue, which holds 1 MiB.
 const HOLD_FROM_BYTES: usize = 4 << 10;
 
-/// Smaller commands are copied out of the receive buffer. The log keeps them for a long time, and
-/// would keep the whole buffer in memory.
+/// The size below which a command is copied out of the receive buffer. The log keeps commands for a
+/// long time, and would otherwise keep the whole buffer in memory.
 const COPY_BELOW_BYTES: usize = 1024;
 
 /// Serves a connection until either side ends it.
@@ -50,11 +50,12 @@ pub(crate) async fn serve<S: Service>(
         }
     }
 
-    // Needs no limit, because the requests and the streams of a connection have limits.
+    // The channel needs no bound, because a connection's requests and streams are limited.
     let (outgoing, responses) = mpsc::unbounded_channel();
     let traffic = clients.traffic.clone();
     let protocol = ProtocolVersion::negotiated(link.version);
-    // In a task of its own, so that a slow client does not stop the processing of its requests.
+    // Send from a separate task, so that a slow client does not block the processing of its
+    // requests.
     let sending = send_responses(responses, link.sender.clone(), protocol, traffic.clone());
     tokio::spawn(sending);
 
@@ -79,13 +80,13 @@ pub(crate) async fn serve<S: Service>(
         link.sender.close();
     }
 
-    // No further response can be created. The other task closes the connection after the last one,
-    // so wait for that.
+    // No new request is accepted. Wait until the sending task closes the connection after the last
+    // response.
     drop(connection);
     while link.receiver.recv_many().await.is_ok() {}
 }
 
-/// The frames of a connection.
+/// Reads a connection's requests from the frames of its socket.
 struct Frames<'a> {
     link: &'a mut Link,
     traffic: &'a Traffic,
@@ -110,7 +111,7 @@ impl<P: Protocol> Source<P> for Frames<'_> {
     }
 }
 
-/// The requests in frames.
+/// Decodes frames into requests, lazily.
 fn decode<P: Protocol>(frames: Vec<Frame>) -> impl Iterator<Item = Arrived<P>> {
     let mut buffer = CommandBuffer::for_all(frames.iter().map(|frame| &frame.body));
     frames.into_iter().map(move |frame| Arrived {
@@ -125,7 +126,7 @@ fn decode<P: Protocol>(frames: Vec<Frame>) -> impl Iterator<Item = Arrived<P>> {
 /// can share memory. One allocation for each command would take longer than its copy.
 struct CommandBuffer {
     memory: BytesMut,
-    /// How many bytes may still be copied into it.
+    /// An upper bound on the bytes of this batch that are still to be copied.
     left: usize,
 }
 
@@ -133,8 +134,8 @@ impl CommandBuffer {
     /// Size of one allocation.
     const CHUNK_BYTES: usize = 16 * 1024;
 
-    /// Creates the buffer for the requests with these bodies. Requests that write nothing take no
-    /// space, because a log entry would keep it in use.
+    /// Creates the buffer for the requests with these bodies. Only writes get space, because a log
+    /// entry would keep the unused space allocated.
     fn for_all<'a>(bodies: impl Iterator<Item = &'a Bytes>) -> Self {
         let copied = bodies.filter(|body| body.len() < COPY_BELOW_BYTES && wire::is_write(body));
         Self {
@@ -143,7 +144,8 @@ impl CommandBuffer {
         }
     }
 
-    /// The command in the body of a request, as the log holds it. Empty if there is none.
+    /// Extracts the encoded command from a request body, for the log. Empty if the request is no
+    /// write.
     fn command_in(&mut self, body: &Bytes) -> Bytes {
         if !wire::is_write(body) {
             return Bytes::new();
@@ -166,7 +168,7 @@ impl CommandBuffer {
     }
 }
 
-/// Who uses a connection. None if the client does not prove who it is.
+/// Identifies the client by its certificate or token. `None` if the client is unauthenticated.
 pub(super) fn identify(link: &Link) -> Option<Caller> {
     let caller = Caller::identify(&link.hello.application, &link.security);
     match &caller {
@@ -187,8 +189,8 @@ pub(super) fn identify(link: &Link) -> Option<Caller> {
     caller
 }
 
-/// Sends responses until the connection ends, no further response is possible, or one cannot be
-/// sent. Then closes the connection. It must not stay open without answering requests.
+/// Sends responses until the connection ends, their channel closes, or sending fails. Then closes
+/// the connection, which must not stay open without responding to requests.
 async fn send_responses<P: Protocol>(
     responses: mpsc::UnboundedReceiver<Outgoing<P>>,
     sender: Sender,
@@ -201,7 +203,7 @@ async fn send_responses<P: Protocol>(
     sender.close();
 }
 
-/// A part of a response, with what it keeps until it is sent.
+/// A chunk of an encoded response, with the resources that it holds until it is sent.
 struct HeldChunk<H> {
     bytes: Bytes,
     _held: H,
@@ -213,7 +215,8 @@ impl<H> AsRef<[u8]> for HeldChunk<H> {
     }
 }
 
-/// Binds `held` to the memory of a large response. Returns it if the response is small.
+/// Attaches `held` to the memory of a large response, so that it is dropped once the response is
+/// sent. Returns `held` if the response is small.
 pub(super) fn hold_until_sent<H: Send + 'static>(body: &mut [Bytes], held: H) -> Option<H> {
     let longest = body.iter_mut().max_by_key(|chunk| chunk.len());
     let Some(chunk) = longest.filter(|chunk| chunk.len() >= HOLD_FROM_BYTES) else {
@@ -254,12 +257,12 @@ async fn try_send_responses<P: Protocol>(
             bytes += HEADER_BYTES + body.iter().map(Bytes::len).sum::<usize>();
             let held = hold_until_sent(&mut body, held);
             sender.send(wire::kind::RESPONSE, request_id, body).await?;
-            // Only now, because the response takes memory until it is queued.
+            // Release the quota only now, because the response takes memory until it is queued.
             drop(held);
         }
 
         traffic.sent(bytes);
-        // Other connections get a turn.
+        // Let other connections run.
         if count == RESPONSES_MAX {
             yield_now().await;
         }
@@ -271,7 +274,7 @@ mod tests {
     use super::*;
     use crate::clients::quota::{ConnectionQuota, Quota};
 
-    /// Otherwise, a user with many connections could keep a large value in each of their queues.
+    /// Without this rule, a user with many connections could keep a large value in each send queue.
     #[test]
     fn a_large_response_counts_until_it_is_sent() {
         let common = Arc::new(Quota::new(&raft_node_budget::Budgets::default(), 1));

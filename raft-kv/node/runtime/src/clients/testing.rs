@@ -19,7 +19,7 @@ pub struct TestConnection<P: Protocol> {
 }
 
 impl<P: Protocol> TestConnection<P> {
-    /// A connection without TLS.
+    /// Creates a connection without TLS, which has no user.
     pub fn new() -> Self {
         Self::of_user(Bytes::new())
     }
@@ -36,7 +36,7 @@ impl<P: Protocol> TestConnection<P> {
         }
     }
 
-    /// Begins a request.
+    /// Starts a request, and returns its responder.
     ///
     /// # Panics
     /// If the connection has too many requests in progress.
@@ -45,7 +45,7 @@ impl<P: Protocol> TestConnection<P> {
         Responder::new(request_id, self.outlet.clone(), permit, None)
     }
 
-    /// Whether no request holds a part of the quota.
+    /// Whether no request is in progress, so that the whole quota is available.
     pub fn is_free(&self) -> bool {
         self.quota.is_idle(SOCKET_REQUESTS_MAX)
     }

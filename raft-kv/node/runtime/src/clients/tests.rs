@@ -1,4 +1,4 @@
-//! Connections, without a socket and without a node loop.
+//! Tests of client connections, without a socket or a node loop.
 
 use bytes::Bytes;
 use raft_node_machine::{AnyMachine, Machine, State};
@@ -11,7 +11,7 @@ use super::testing::TestConnection;
 use super::*;
 use crate::any_service::AnyService;
 
-/// Otherwise, small commands that return large values could fill the memory of the node.
+/// Without this limit, small commands that return large values could exhaust the node's memory.
 #[test]
 fn a_client_that_does_not_read_gets_errors_instead_of_large_replies() {
     let mut connection = TestConnection::<Opaque>::of_user("eve".into());

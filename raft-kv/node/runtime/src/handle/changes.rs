@@ -18,11 +18,12 @@ use tokio::sync::{broadcast, watch};
 /// `follow` again.
 #[must_use = "it reports nothing unless it is kept and awaited"]
 pub struct Changes {
-    /// None after the end.
+    /// Polls for the next command. `None` once the stream has ended.
     poll: Option<Box<PollNext>>,
 }
 
-/// A closure can keep a future whose type has no name, and so reuse its memory for each command.
+/// The closure that polls for the next command. Unlike a struct, a closure can own a future of an
+/// unnameable type, and so reuse its allocation for each command.
 type PollNext = dyn FnMut(&mut Context<'_>) -> Poll<Option<AppliedCommand>> + Send + Sync;
 
 struct Source {
@@ -31,7 +32,7 @@ struct Source {
 }
 
 impl Source {
-    /// Waits for a command, and returns it with the source of the later ones.
+    /// Waits for the next command, and returns it together with `self` for the following call.
     async fn receive(mut self) -> Option<(AppliedCommand, Self)> {
         let command = tokio::select! {
             biased;

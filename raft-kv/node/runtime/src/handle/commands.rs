@@ -1,8 +1,9 @@
-//! The commands of the program that runs a node.
+//! Proposes the commands of the application that embeds a node.
 //!
-//! An ordinary command goes through the node's client, which repeats it in a session until any
-//! leader has applied it. A command for one term goes to the loop of this node, which appends it
-//! only while it leads in that term. It is appended at most once, so it needs no session.
+//! An ordinary command goes through the node's client, which retries it in a session until a leader
+//! has applied it. A command that is tied to a term goes to this node's loop, which appends it only
+//! while the node leads in that term. Such a command is appended at most once, so it needs no
+//! session.
 
 use bytes::Bytes;
 use raft_core::Term;
@@ -32,19 +33,19 @@ impl<S: Service<Rules = AnyRules>> Handle<S> {
         }
     }
 
-    /// Replicates a command that the state machine knows since this version, and returns its
-    /// output. Waits until the version is in force.
+    /// Replicates a command that was introduced in `version`, and returns its output. First waits
+    /// until the cluster version has reached `version`.
     pub async fn propose_for(&self, version: u16, command: Bytes) -> Result<Bytes, NodeError> {
         let node = &self.control.node;
         let Some(_open) = node.lifecycle.begin_command() else {
             return Err(self.control.refuse_command().await);
         };
 
-        // The leader checks this too. But once an attempt has had no response, the client cannot
-        // rule out that the command was applied.
+        // The leader checks the size too. But once an attempt has had no response, the client
+        // cannot rule out that the command was applied.
         at_most("the request", command.len(), COMMAND_BYTES_MAX).map_err(NodeError::Refused)?;
 
-        // The rare cases are in boxes, which keeps the future of each command small.
+        // The futures of the rare cases are boxed, which keeps the future of each command small.
         let deadline = self.deadline();
         if node.view.borrow().version < version {
             Box::pin(self.wait_for_version(version, deadline)).await?;
@@ -61,7 +62,7 @@ impl<S: Service<Rules = AnyRules>> Handle<S> {
         }
     }
 
-    /// Waits until this version is in force.
+    /// Waits until the cluster version has reached `version`.
     async fn wait_for_version(&self, version: u16, deadline: Instant) -> Result<(), NodeError> {
         let mut view = self.control.watch_cluster();
         let mut is_stopping = self.control.node.lifecycle.watch_stop();
@@ -77,7 +78,7 @@ impl<S: Service<Rules = AnyRules>> Handle<S> {
             Err(_) => {}
         }
 
-        // The time is over. Find out which member holds the version back.
+        // The wait has timed out. Find out which member blocks the version upgrade.
         let mut why = format!("the command needs version {version}");
         let overview = self.control.client().overview().await;
         if let Some(leader) = overview.leader() {
@@ -89,7 +90,7 @@ impl<S: Service<Rules = AnyRules>> Handle<S> {
         Err(NodeError::NotApplied(why))
     }
 
-    /// Passes a command to the node loop, and tries again while that is busy.
+    /// Proposes a command that is tied to `term`, and retries while the node loop is busy.
     async fn propose_in_term(
         &self,
         term: Term,
@@ -123,9 +124,9 @@ impl<S: Service<Rules = AnyRules>> Handle<S> {
         }
     }
 
-    /// Checks a command as a connection would, and encodes it for the log.
+    /// Validates a command as a client connection would, and encodes it for the log.
     fn admit_in_term(&self, term: Term, command: Custom) -> Result<Bytes, NodeError> {
-        // There are rules only while the loop runs.
+        // Admission rules exist only while the node loop runs.
         let rules = self
             .link
             .clients

@@ -1,7 +1,7 @@
-//! Waits until the state meets a condition.
+//! Implements `Handle::wait_until`, which waits until the state meets a condition.
 //!
 //! Each check is a read in the node loop. So the pause between two checks grows with the number of
-//! waiters: a few react at once, and a crowd leaves the loop time for commands.
+//! waiters: a few waiters react immediately, and many still leave the loop time for commands.
 
 use std::time::Duration;
 
@@ -10,8 +10,8 @@ use raft_node_replica::Freshness;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
-/// How many checks all waiters of a node together repeat in a millisecond. Each waiter may add four
-/// as its deadline comes near.
+/// The rate limit on repeated checks, for all waiters of a node together. Each waiter may make four
+/// more checks as its deadline approaches.
 const CHECKS_PER_MS: u64 = 10;
 
 /// Repeats `check` after changes of `applied`, until it returns true. The caller ends the wait at
@@ -24,7 +24,7 @@ pub(super) async fn wait<F, E>(
 where
     F: Future<Output = Result<bool, E>>,
 {
-    // Subscribed before the first check, so that no change is missed.
+    // Subscribe before the first check, so that no change is missed.
     let mut changes = applied.subscribe();
     let mut freshness = Freshness::LinearizableHere;
     let time_left = || deadline.saturating_duration_since(Instant::now());
@@ -52,7 +52,7 @@ mod tests {
 
     use super::*;
 
-    /// How often one waiter checks, until 100 entries are applied within a simulated second.
+    /// Counts the checks of one waiter while 100 entries are applied within a simulated second.
     async fn count_checks(other_waiters: usize, limit: Duration) -> u32 {
         let applied = watch::Sender::new(Index::ZERO);
         let _others = vec![applied.subscribe(); other_waiters];

@@ -1,4 +1,4 @@
-//! A running node, as the crate that started it sees it.
+//! `Handle`: starts a node, and reads, waits for and backs up its state from the same process.
 
 mod changes;
 mod commands;
@@ -36,15 +36,16 @@ use crate::service::{BackendOf, ProtocolOf, Service};
 
 pub use changes::Changes;
 
-/// The time limit of one attempt to find the cluster ready.
+/// The timeout of each read with which [`Handle::ready`] probes the cluster.
 const READY_TIMEOUT: Duration = Duration::from_secs(10);
-/// The pause before a request is tried again.
+/// The delay before a failed request is retried.
 const PAUSE: Duration = Duration::from_millis(20);
 
-/// Why a request to a node has failed.
+/// The error of a request through a [`Handle`].
 type HandleError<S> = NodeError<<ProtocolOf<S> as Protocol>::Error>;
 
-/// A running node. Clones refer to the same node. It stops when the last one is dropped.
+/// A handle to a running node. Clones refer to the same node, which stops when the last clone is
+/// dropped.
 pub struct Handle<S: Service> {
     control: NodeControl<ProtocolOf<S>>,
     link: Arc<Link<S>>,
@@ -52,11 +53,12 @@ pub struct Handle<S: Service> {
     leader_term: Option<Term>,
 }
 
-/// How the handles of a node reach its loop.
+/// The channels that connect a node's handles with its node loop.
 struct Link<S: Service> {
     requests: RequestQueue<S>,
     clients: LocalClients<S>,
-    /// Only to subscribe. Without a receiver, the loop saves the work.
+    /// The channel of the applied index. Handles keep the sender and subscribe on demand, because
+    /// the node loop skips updates while there is no receiver.
     applied: watch::Sender<Index>,
 }
 
@@ -65,14 +67,14 @@ impl<S: Service> Handle<S> {
     /// I/O drivers enabled.
     ///
     /// # Errors
-    /// The node cannot start, see [`StartError`].
+    /// Fails if the node cannot start. See [`StartError`].
     pub async fn start(
         config: NodeConfig,
         application: Application<S>,
     ) -> Result<Self, StartError> {
         let mut options = Options::default();
-        // A program may do everything with its own node. While the cluster changes to TLS, there
-        // are connections without it, and they have no users.
+        // An application is the administrator of its own node. The exception is a migration to TLS,
+        // during which plaintext connections have no users.
         if config.authenticates() && !config.tls_migrate {
             options.machine.user = ADMIN.into();
         }
@@ -92,10 +94,13 @@ impl<S: Service> Handle<S> {
         tracing::info!(%member, listen = %local_addr, version = RELEASE, "node started");
 
         // The node tells its clients the addresses of the others.
-        let client = clients.connect(vec![clients.address.clone()], options);
-        let client = client.expect("the address has a port");
+        let client = clients
+            .connect(vec![clients.address.clone()], options)
+            .expect("the address has a port");
         let local = inbox.local.clone();
-        let tell_loop = move |step| drop(local.send(LocalEvent::Stop(step)));
+        let tell_loop = move |step| {
+            let _ = local.send(LocalEvent::Stop(step));
+        };
         let node = Arc::new(Shared {
             lifecycle: Lifecycle::supervise(exit, tell_loop, client.clone(), draining),
             monitor: inbox.monitor(),
@@ -125,7 +130,7 @@ impl<S: Service> Handle<S> {
         &self.control
     }
 
-    /// Returns a handle whose requests may take this long, all attempts together.
+    /// Returns a handle whose requests time out after `timeout`, including all retries.
     #[must_use]
     pub fn timeout(&self, timeout: Duration) -> Self {
         let mut handle = self.clone();
@@ -139,11 +144,11 @@ impl<S: Service> Handle<S> {
         deadline_after(self.control.timeout)
     }
 
-    /// Waits until the node belongs to a cluster that has a leader, and has applied everything that
-    /// was acknowledged before. That may take as long as it takes to start the other nodes.
+    /// Waits until the node belongs to a cluster that has a leader, and has applied all previously
+    /// acknowledged commands. There is no timeout, because the other nodes may start much later.
     ///
     /// # Errors
-    /// Why the node has stopped.
+    /// Returns the exit reason if the node stops first.
     pub async fn ready(&self) -> Result<(), Exit> {
         let node = self.timeout(READY_TIMEOUT);
         loop {
@@ -158,7 +163,7 @@ impl<S: Service> Handle<S> {
         }
     }
 
-    /// Starts to follow the end of this node's log. None if the node has stopped.
+    /// Returns a reader that tails this node's log, or `None` if the node has stopped.
     pub async fn log_tail(&self) -> Option<LogTail> {
         let (answer, tail) = oneshot::channel();
         (self.control.node.monitor)(MonitorRequest::LogTail(answer));
@@ -174,7 +179,7 @@ impl<S: Service> Handle<S> {
         self.read_with(Freshness::LinearizableHere, inspect).await
     }
 
-    /// Reads, and tries again until it succeeds or the time is over.
+    /// Reads the state with the given freshness, and retries until the handle's timeout.
     pub async fn read_with<T, F>(
         &self,
         freshness: Freshness,
@@ -204,7 +209,8 @@ impl<S: Service> Handle<S> {
         }
     }
 
-    /// One attempt. On failure, returns `inspect` and the reason, or none if the node has stopped.
+    /// Makes one attempt to read. The error returns `inspect` with the reason, or is `None` if the
+    /// node has stopped.
     async fn try_read<T, F>(
         &self,
         freshness: Freshness,
@@ -244,8 +250,8 @@ impl<S: Service> Handle<S> {
         }
     }
 
-    /// Repeats `check` whenever this node has applied entries, until it returns true. It has to
-    /// read with the given freshness, so that it sees no state from before this call.
+    /// Repeats `check` whenever this node has applied entries, until it returns true. `check` must
+    /// read with the freshness that it is given, so that it sees no state from before this call.
     pub async fn wait_until<F, E>(&self, check: impl Fn(Freshness) -> F) -> Result<(), E>
     where
         F: Future<Output = Result<bool, E>>,
@@ -272,13 +278,13 @@ impl<S: Service> Handle<S> {
     /// before this call. The file is read back as a `C`, to verify it.
     ///
     /// # Errors
-    /// See [`NodeError`]. Then there is no file.
+    /// See [`NodeError`]. After an error, no backup file exists.
     pub async fn backup_as<C>(&self, file: impl AsRef<Path>) -> Result<C::Summary, HandleError<S>>
     where
         C: BackupContent + Send + 'static,
     {
         let file = file.as_ref().to_owned();
-        // Created first, so that a wrong path is reported before the cluster does any work.
+        // Create the file first, so that a wrong path is reported before the cluster does any work.
         let mut writer = self
             .on_disk(move || BackupWriter::create(&file, false))
             .await?;
@@ -295,8 +301,8 @@ impl<S: Service> Handle<S> {
         Ok(backup.summary())
     }
 
-    /// Runs `work` on another thread. A disk that hangs must not block the node loop, which may run
-    /// on this one.
+    /// Runs blocking disk I/O on another thread. The node loop may share the current thread, and a
+    /// hanging disk must not block it.
     async fn on_disk<T, E>(
         &self,
         work: impl FnOnce() -> Result<T, E> + Send + 'static,
@@ -305,14 +311,16 @@ impl<S: Service> Handle<S> {
         T: Send + 'static,
         E: fmt::Display + Send + 'static,
     {
-        let done = spawn_blocking(work).await;
-        let done = done.map_err(|error| self.control.not_applied(&error))?;
-        done.map_err(|error| self.control.not_applied(&error))
+        spawn_blocking(work)
+            .await
+            .map_err(|error| self.control.not_applied(&error))?
+            .map_err(|error| self.control.not_applied(&error))
     }
 }
 
 impl Handle<AnyService> {
-    /// Like [`read`](Self::read), and returns all commands that this node applies afterwards.
+    /// Like [`read`](Self::read), but also returns a stream of all commands that this node applies
+    /// afterwards.
     pub async fn follow<T, F>(&self, inspect: F) -> Result<(T, Changes), NodeError>
     where
         T: Send + 'static,

@@ -3,10 +3,10 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-/// Number of ranges. The first one ends at [`FIRST`]. Each further range ends at twice the time,
-/// and the last one has no end.
+/// The number of buckets. The first ends at [`FIRST_BUCKET_BOUND`], each further upper bound is
+/// twice as large, and the last bucket is unbounded.
 const RANGES: usize = 17;
-/// The end of the first range.
+/// The inclusive upper bound of the first bucket.
 const FIRST: Duration = Duration::from_micros(100);
 
 /// A histogram that threads can update at the same time. An update takes two relaxed additions.
@@ -19,10 +19,10 @@ pub struct AtomicHistogram {
 /// The values of a histogram at one moment.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Histogram {
-    /// The end of the first range. Each further range ends at twice the time, and the last one has
-    /// no end.
+    /// The inclusive upper bound of the first bucket. Each further bound is twice as large, and the
+    /// last bucket is unbounded.
     pub first: Duration,
-    /// The number of durations in each range.
+    /// The number of durations in each bucket.
     pub counts: Vec<u64>,
     /// The sum of all durations.
     pub total: Duration,
@@ -31,7 +31,7 @@ pub struct Histogram {
 impl AtomicHistogram {
     pub fn record(&self, duration: Duration) {
         let micros = u64::try_from(duration.as_micros()).unwrap_or(u64::MAX);
-        // The number of bits says how often to double the end of the first range.
+        // The bit length of `units` says how often to double the first bucket's bound.
         let units = micros.saturating_sub(1) / FIRST.as_micros() as u64;
         let range = (u64::BITS - units.leading_zeros()) as usize;
         if let Some(count) = self.counts.get(range.min(RANGES - 1)) {
@@ -41,17 +41,21 @@ impl AtomicHistogram {
     }
 
     pub fn histogram(&self) -> Histogram {
-        let counts = self.counts.iter();
         Histogram {
             first: FIRST,
-            counts: counts.map(|count| count.load(Ordering::Relaxed)).collect(),
+            counts: self
+                .counts
+                .iter()
+                .map(|count| count.load(Ordering::Relaxed))
+                .collect(),
             total: Duration::from_micros(self.micros.load(Ordering::Relaxed)),
         }
     }
 }
 
 impl Histogram {
-    /// 99 % took no longer than this. It is the end of a range: the true value may be half of it.
+    /// Returns the 99th percentile, rounded up to a bucket's bound, so the true value may be half
+    /// as large.
     pub fn p99(&self) -> Option<Duration> {
         let all: u64 = self.counts.iter().sum();
 

@@ -1,15 +1,15 @@
-//! Follows the end of the log of a running node.
+//! `LogTail`: reads the newest log entries of a running node, like `tail -f`.
 
 use raft_log::{OwnedRecord, ReadError, Reader};
 use raft_node_disk::WatchedFiles;
 
 /// How many entries one read returns at most.
 const ENTRIES_MAX: u64 = 64;
-/// Limit on the payloads of one read. Its first entry may exceed it.
+/// Limit on the payload bytes that one read returns. The first entry may exceed the limit.
 const BYTES_MAX: usize = 4 << 20;
 
-/// Follows the end of a node's log, for diagnosis. It reads the files, so the node does not wait
-/// for it. It also sees entries that are not committed.
+/// Tails a node's log, for diagnosis. It reads the log files directly, so it never delays the node,
+/// and it also returns uncommitted entries.
 #[derive(Debug)]
 pub struct LogTail {
     reader: Reader<WatchedFiles>,
@@ -24,11 +24,11 @@ impl LogTail {
 
     /// Reads the entries that have become durable since the last call. This blocks the thread.
     ///
-    /// It skips all but the newest 64 entries, so it keeps up with any load. After a truncation,
-    /// it starts again with the newest 64.
+    /// Only the newest 64 entries are returned, so the reader keeps up with any load. After a
+    /// truncation, it starts again with the newest 64.
     ///
     /// # Errors
-    /// The log is damaged, or cannot be read.
+    /// Fails if the log is corrupt, or cannot be read.
     pub fn read_new(&mut self) -> Result<Vec<OwnedRecord>, ReadError> {
         let after_seen = self.seen.map_or(0, |(index, _)| index + 1);
         let newest = (self.reader.last_index() + 1).saturating_sub(ENTRIES_MAX);
@@ -41,7 +41,7 @@ impl LogTail {
         };
         records.truncate(ENTRIES_MAX as usize);
 
-        // Checked after the read, because the log may be truncated during it.
+        // Check for a truncation after the read, because the log may be truncated during it.
         if let Some((index, term)) = self.seen
             && self.reader.term(index) != Some(term)
         {
@@ -64,7 +64,7 @@ mod tests {
 
     use super::*;
 
-    /// Replaces the end of a log by entries of this term.
+    /// Writes entries of `term` at `indexes`, and first truncates the log if they overlap it.
     fn write(log: &mut Log<WatchedFiles>, indexes: RangeInclusive<u64>, term: u64) {
         let mut batch = Batch::new();
         if *indexes.start() <= log.last_index() {
@@ -92,7 +92,10 @@ mod tests {
         let mut tail = LogTail::new(log.reader());
         let mut read = || -> Vec<(u64, u64)> {
             let records = tail.read_new().unwrap();
-            records.iter().map(|it| (it.index, it.term)).collect()
+            records
+                .iter()
+                .map(|record| (record.index, record.term))
+                .collect()
         };
         assert_eq!(read(), []);
 

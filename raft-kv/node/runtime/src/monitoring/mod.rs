@@ -21,10 +21,11 @@ pub use histogram::{AtomicHistogram, Histogram};
 pub use log_tail::LogTail;
 pub use raft_node_budget::BudgetMetrics;
 
-/// Sends a question to the node loop. The question is dropped if the loop has ended.
+/// A function that sends a [`MonitorRequest`] to the node loop. The request is dropped if the loop
+/// has exited.
 pub type SendRequest = Arc<dyn Fn(MonitorRequest) + Send + Sync>;
 
-/// A request to the node loop.
+/// A monitoring or maintenance request to the node loop, with a channel for the reply.
 #[derive(Debug)]
 pub enum MonitorRequest {
     /// Get the state of the node, for health checks and the status.
@@ -35,12 +36,12 @@ pub enum MonitorRequest {
     LogTail(oneshot::Sender<LogTail>),
     /// Check whether a read succeeds.
     Read(Freshness, oneshot::Sender<Result<(), NotApplied>>),
-    /// Free the space of everything that is compacted at an entry. The answer is whether that has
-    /// succeeded.
+    /// Defragment: free the space of everything that is compacted as of this log index. The reply
+    /// says whether the defragmentation has succeeded.
     Defragment(Index, oneshot::Sender<bool>),
 }
 
-/// The state of the node, read by the node loop.
+/// A point-in-time view of the node, for health checks and the status page.
 #[derive(Clone, Debug)]
 pub struct NodeState {
     /// The status that clients get, without the size of the data directory.
@@ -50,43 +51,45 @@ pub struct NodeState {
     pub election_in: Option<Duration>,
     /// The first entry of each term among the newest entries, as index and term.
     pub recent: Vec<(u64, u64)>,
-    /// The index of the membership that contains the node. None if it is not a member.
+    /// The log index of the membership that contains this node. `None` if it is not a member.
     pub member_by: Option<u64>,
     pub cluster: ClusterId,
-    /// Which nodes it waits for, in words, while its cluster is not formed.
+    /// Describes the nodes that this node waits for, while its cluster is not formed.
     pub waits_for: Option<String>,
-    /// The last leaders that it has seen, newest first.
+    /// The most recent leaders that this node has seen, newest first.
     pub leaders: Vec<SeenLeader>,
     /// How long the node has known the same leader, or has known none.
     pub same_leader_for: Duration,
-    /// How long ago the node heard of the oldest committed entry that it has not applied. None
-    /// until it has applied what was committed before its start.
+    /// How long ago the node learned of its oldest committed but unapplied entry. `None` until the
+    /// node has applied all entries that were committed before its start.
     pub behind_for: Option<Duration>,
-    /// Whether the node has applied an entry within the last second, or its database is applying one.
+    /// Whether the node has applied an entry within the last second, or its database is applying
+    /// one.
     pub is_applying: bool,
-    /// Whether it cannot apply entries, such as with a database that is full or being replaced.
+    /// Whether the node cannot apply entries, for example because its database is full or is being
+    /// replaced.
     pub is_blocked: bool,
-    /// Whether a majority has other results than this node.
+    /// Whether this node has diverged from a majority of the members.
     pub is_outvoted: bool,
     pub readability: Readability,
-    /// Shortly after the start: a running voter that has not connected to this node.
+    /// A running voter that has not connected to this node yet. Only set shortly after the start.
     pub voter_yet_to_connect: Option<raft_core::NodeId>,
     /// Whether the node was told to stop.
     pub stopping: bool,
 }
 
-/// A leader, as this node saw it.
+/// An entry in a node's history of recent leaders.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SeenLeader {
     pub node: u64,
     pub term: u64,
-    /// How long ago this node first knew it to lead.
+    /// How long ago this node learned of the leader.
     pub ago: Duration,
-    /// How long this node had known no leader before. None for the first leader since its start.
+    /// How long this node was leaderless before. `None` for the first leader since its start.
     pub after: Option<Duration>,
 }
 
-/// Values from the node's loop.
+/// The metric values that the node loop collects.
 #[derive(Debug)]
 pub struct NodeMetrics {
     pub node: NodeStatus,
@@ -94,15 +97,15 @@ pub struct NodeMetrics {
     pub leader_changes: u64,
     pub proposals_failed: u64,
     pub proposals_pending: usize,
-    /// Replacements of dead voters that this node has begun.
+    /// The number of dead voters whose replacement this node has begun.
     pub replacements: u64,
-    /// None unless this node leads.
+    /// The number of standbys that are ready to replace a voter. `None` unless this node leads.
     pub ready_standbys: Option<usize>,
     pub log: Counters,
     pub peers: Vec<PeerMetrics>,
     /// On a leader: the members that are much slower than a majority.
     pub slow_members: Vec<(NodeId, Slowness)>,
-    /// The share of the last second in which the node could not run.
+    /// The percentage of the last second in which the process was paused or waited for a CPU.
     pub processor_wait_percent: u8,
     /// Open connections, by role.
     pub connections: [(&'static str, u64); 3],
@@ -110,28 +113,28 @@ pub struct NodeMetrics {
     pub plain_connections: u64,
     /// When the node's certificate expires, as Unix time in seconds. None without TLS.
     pub certificate_expiry: Option<u64>,
-    /// By when it should have been renewed, as Unix time in seconds. None without TLS.
+    /// When the certificate is due for renewal, as Unix time in seconds. None without TLS.
     pub renewal_deadline: Option<u64>,
     /// Whether there are new certificates that cannot be used.
     pub certificates_failed: bool,
     /// Whether clients cannot connect to the node.
     pub unusable: bool,
-    /// Whether the node has found damage, at its start or since.
+    /// Whether the node has found corruption, at its start or since.
     pub repaired: bool,
     /// The number of repaired files of each kind.
     pub repairs: Vec<(FileKind, u64)>,
-    /// The number of damaged files that are not repaired yet.
+    /// The number of corrupt files that are not repaired yet.
     pub damaged_files: usize,
-    /// The age of the oldest disk operation, if it hangs. Otherwise 0.
+    /// The age of the oldest disk operation if it hangs, or else 0.
     pub hanging_seconds: u64,
     pub tasks: Vec<TaskMetrics>,
-    /// Whether the node still lacks entries that it has lost to damage.
+    /// Whether the node still lacks entries that it has lost to corruption.
     pub lacks_entries: bool,
-    /// The number of members that differ from this node, or 1 if only its replay differs.
+    /// The number of members that have diverged from this node, or 1 if only its own replay has.
     pub diverged_members: usize,
-    /// The newest entry after which its state was compared with that of another member.
+    /// The newest log index at which this node's state was compared with another member's.
     pub compared_index: u64,
-    /// Whether the state can be compared with those of all members.
+    /// Whether the divergence check can compare this node's state with every member's.
     pub is_comparable: bool,
     pub sessions: usize,
     pub traffic: TrafficMetrics,
@@ -140,36 +143,36 @@ pub struct NodeMetrics {
     pub gauges: Vec<Gauge>,
 }
 
-/// A metric of a service.
+/// A gauge metric that a service defines.
 #[derive(Clone, Copy, Debug)]
 pub struct Gauge {
-    /// The names under which it is reported.
+    /// The metric names under which the gauge is exported.
     pub names: &'static [&'static str],
     pub help: &'static str,
-    /// None if it has no value at present.
+    /// The gauge's current value, if it has one.
     pub value: Option<u64>,
 }
 
-/// How close the state is to its limits.
+/// The size of the replicated state, and its storage quotas.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct StateSize {
     pub bytes: u64,
-    /// The limit while this node leads; 0 for none.
+    /// The storage quota that applies while this node leads. 0 means no quota.
     pub bytes_max: u64,
-    /// The highest percentage of its share that any user has used.
+    /// The highest usage of any user's storage quota, in percent.
     pub share_percent: u64,
 }
 
-/// Values for a task in the background.
+/// The metrics of one background task.
 #[derive(Clone, Debug)]
 pub struct TaskMetrics {
     pub name: &'static str,
     pub is_failing: bool,
-    /// The number of its failures since the start.
+    /// The number of the task's failures since the node's start.
     pub failures: u64,
 }
 
-/// Values for another node.
+/// The metrics of one peer.
 #[derive(Debug)]
 pub struct PeerMetrics {
     pub node: u64,
@@ -177,14 +180,16 @@ pub struct PeerMetrics {
     pub dropped_frames: u64,
     pub received_bytes: u64,
     pub round_trips: Option<Histogram>,
-    /// On a leader: the number of entries that the node lacks.
+    /// On a leader: the number of log entries by which the peer lags behind.
     pub lag: Option<u64>,
 }
 
-/// A loop that completes no round for this time hangs. Even an idle loop completes one a second.
+/// The node loop counts as hanging if it completes no round for this long. Even an idle loop
+/// completes one round a second.
 const SILENCE_MAX: Duration = Duration::from_secs(10);
 
-/// The time of the loop's last round. The loop writes it, and other threads read it.
+/// Tracks when the node loop last completed a round, for the liveness probe. The loop writes the
+/// time, and other threads read it.
 #[derive(Debug)]
 pub struct Liveness {
     started: Instant,
@@ -212,13 +217,13 @@ impl Liveness {
         self.last_round_ms.store(since_ms, Ordering::Relaxed);
     }
 
-    /// Time since the last round.
+    /// Returns the time since the node loop's last round.
     pub fn since_last_round(&self) -> Duration {
         let turned = Duration::from_millis(self.last_round_ms.load(Ordering::Relaxed));
         self.started.elapsed().saturating_sub(turned)
     }
 
-    /// Whether the loop works. If not, only a restart helps.
+    /// Whether the node loop has completed a round recently. If not, only a restart helps.
     pub fn is_live(&self) -> bool {
         self.since_last_round() < SILENCE_MAX
     }

@@ -1,4 +1,4 @@
-//! The status of a node, for clients and for HTTP.
+//! Builds a node's status for clients and the HTTP server, and defines `ClusterView`.
 
 use std::collections::BTreeMap;
 
@@ -8,7 +8,7 @@ use raft_node_protocol::{Activity, LeaderHint, MemberStatus, NodeRole, NodeStatu
 use raft_node_replica::ticks::millis;
 use raft_node_replica::{Backend, Divergence, Replica, convert, standbys};
 
-/// What a node knows of its cluster. See
+/// A node's view of its cluster: the leader, the term, the members and the version. See
 /// [`NodeControl::watch_cluster`](crate::NodeControl::watch_cluster).
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
@@ -31,23 +31,24 @@ pub struct ClusterView {
     pub divergence: Option<Divergence>,
 }
 
-/// The state of the node for a status report.
+/// The inputs from which [`status_of_node`] builds a node's status.
 pub struct Inspection<'a, S: Backend, W, R> {
     pub replica: &'a Replica<S, W, R>,
     pub counters: Counters,
-    /// Problems with this node and with others.
+    /// The current problems of this node and its peers.
     pub problems: Vec<Problem>,
-    /// How busy the clients keep the node.
+    /// The recent rates and latency of client requests.
     pub activity: Activity,
     /// Days until the node's certificate expires.
     pub certificate_days: Option<u64>,
     /// Whether connections without TLS are possible.
     pub takes_plain: bool,
-    /// As in [`NodeStatus`]. Finding it out visits all users.
+    /// The highest usage of any user's storage quota, as in [`NodeStatus`]. The caller caches it,
+    /// because computing it visits all users.
     pub share_percent: u64,
 }
 
-/// The status of a node, without the parts for its state machine and its data directory.
+/// Builds a node's status, without the fields for its state machine and its data directory.
 pub fn status_of_node<S: Backend, W, R>(inspection: &Inspection<'_, S, W, R>) -> NodeStatus {
     let replica = inspection.replica;
     let view = replica.view();
@@ -79,7 +80,8 @@ pub fn status_of_node<S: Backend, W, R>(inspection: &Inspection<'_, S, W, R>) ->
 
     match replica.status() {
         Some(status) => {
-            // The core knows only the memberships in the log.
+            // `raft-core` knows only the memberships in the log, so a voter that has lost entries
+            // may look like a learner.
             let is_voter =
                 status.role == RoleName::Learner && replica.is_voter_by_lost_membership();
             let shown = if is_voter {
@@ -107,7 +109,7 @@ fn role(role: RoleName) -> NodeRole {
     match role {
         RoleName::Learner => NodeRole::Learner,
         RoleName::Follower => NodeRole::Follower,
-        // Operators only need to know that the node asks for votes.
+        // Operators need not tell a pre-vote from an election.
         RoleName::PreCandidate | RoleName::Candidate => NodeRole::Candidate,
         RoleName::Leader => NodeRole::Leader,
     }
@@ -127,7 +129,7 @@ pub(crate) fn member_statuses(status: &Status) -> Vec<MemberStatus> {
                 None if member == me && status.role == RoleName::Leader => {
                     (status.durable.0, Some(0))
                 }
-                // Only the leader knows how far the members are.
+                // Only the leader tracks the members' progress.
                 None => (0, None),
             };
 

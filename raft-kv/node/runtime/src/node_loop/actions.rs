@@ -1,4 +1,4 @@
-//! Carries out what the replica decides.
+//! Executes the replica's actions: sends messages, submits disk jobs, and replies to clients.
 
 use raft_core::{Event, PersistJob};
 use raft_log::OsFiles;
@@ -24,7 +24,9 @@ impl<S: Service> NodeLoop<S> {
             Action::Fetch(job) => self.parts.threads.fetches.submit(job),
             Action::Work(job) => self.parts.threads.workers.submit(job),
             // If the writer has stopped, the next start compacts the log.
-            Action::CompactLog { up_to } => drop(self.parts.threads.writer.compact(up_to.0)),
+            Action::CompactLog { up_to } => {
+                let _ = self.parts.threads.writer.compact(up_to.0);
+            }
             Action::RetireSegments => self.parts.threads.writer.retire_segments(),
             Action::Peers(nodes) => self.set_peers(&nodes),
             Action::Members(members) => self.on_members_committed(members),
@@ -51,10 +53,10 @@ impl<S: Service> NodeLoop<S> {
             peers,
             ..
         } = &mut self.parts;
-        // First, because the handshakes of the new connections need this list.
+        // Update the handshake policy first, because the new connections need the member list.
         handshake.update(replica.identity(), Some(replica.member_addresses()));
 
-        // Only the settings could be wrong, and they were checked at the start.
+        // Only invalid settings can cause this error, and they were validated at the start.
         if let Err(error) = peers.update(nodes) {
             tracing::error!(%error, "cannot connect to peers");
         }
@@ -86,8 +88,8 @@ impl<S: Service> NodeLoop<S> {
             // The writer stops by itself only when it fails, and reports why through the inbox.
             // That ends the loop. Until then, nothing becomes durable, so nothing is acknowledged.
             Ok(()) | Err(SubmitError::Closed(_)) => Ok(()),
-            // The queue is never full, because the node opens the log without a limit for it. The
-            // replica's own limit applies before (`Backlog`).
+            // The writer's queue is never full, because it is unbounded. The replica's own
+            // backpressure limits the pending writes.
             Err(error) => Err(Exit::Log(error.to_string())),
         }
     }
@@ -100,7 +102,7 @@ impl<S: Service> NodeLoop<S> {
     }
 
     fn on_notice(&mut self, notice: &Notice) {
-        // The node may belong to a cluster now.
+        // The node may have just joined a cluster, which changes its identity in handshakes.
         self.parts
             .handshake
             .update(self.parts.replica.identity(), None);
@@ -124,7 +126,7 @@ impl<S: Service> NodeLoop<S> {
     }
 
     fn note_contradiction(&mut self, notice: &Notice) {
-        // The log is not enough: operators must also see this in the status.
+        // A log line is not enough: operators must also see a protocol violation in the status.
         let Notice::Core(Event::ProtocolViolation { member, why }) = notice else {
             return;
         };

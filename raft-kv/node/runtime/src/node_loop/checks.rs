@@ -1,6 +1,8 @@
-//! Decides when the node reads all its files: regularly, after damage, and for an operator.
+//! Schedules scrubs, which read all files to detect corruption. A scrub runs periodically, after
+//! corruption was found, and on an operator's request.
 //!
-//! Only one check runs at a time, at a limited speed. So no number of requests can overload a node.
+//! Only one scrub runs at a time, and it is rate-limited. So no number of requests can overload a
+//! node.
 
 use std::time::Duration;
 
@@ -16,31 +18,32 @@ use crate::threads::checks::CheckJob;
 
 const REGULAR_MIB_PER_SECOND: u32 = 8;
 const OPERATOR_MIB_PER_SECOND: u32 = 64;
-/// The time from the start to the first check, in ticks. A start skips most files of the backend,
-/// and a node may never run for a whole interval.
+/// The delay from the node's start to its first scrub. A start skips most files of the backend, and
+/// a node may never run for a whole interval.
 const FIRST_CHECK_TICKS: u64 = 60_000;
-/// The shortest pause before a check that only damage has caused, in ticks.
+/// The minimum pause before a scrub that is triggered only by newly found corruption.
 const DAMAGE_PAUSE_TICKS: u64 = 30_000;
-/// The shortest pause between two checks of operators, in ticks.
+/// The minimum pause before a scrub that an operator has requested.
 const OPERATOR_PAUSE_TICKS: u64 = 100;
-/// How long the node may take to write the file `members` for the first time, in ticks.
+/// How long the node may take to create the file `members`, before its absence counts as
+/// corruption.
 const MEMBERS_TICKS: u64 = 500;
 
-/// All times are in ticks since the start.
+/// Decides when the next scrub starts. All times are in ticks since the node's start.
 #[derive(Debug)]
 pub(super) struct Checks {
     interval_ticks: u64,
-    /// The number of the last check that has begun.
+    /// The sequence number of the most recently started scrub.
     number: u64,
     running: Option<Cause>,
     regular_at: u64,
-    /// When the last check ended.
+    /// When the last scrub ended.
     ended_at: Option<u64>,
-    /// The number of damaged files that the node had found by then.
+    /// The number of corrupt files that the node had found when the last scrub ended.
     found_before: u64,
-    /// What the last check of an operator has read.
+    /// The progress of the last scrub that an operator has requested.
     for_operator: Option<FileCheck>,
-    /// From when on the file `members` must exist.
+    /// The tick from which the file `members` must exist.
     members_from: Option<u64>,
 }
 
@@ -65,24 +68,28 @@ impl Checks {
         }
     }
 
-    /// The node has begun to write the file `members`.
+    /// Records that the node has begun to write the file `members`.
     pub(super) fn note_members(&mut self, now: u64) {
         self.members_from.get_or_insert(now + MEMBERS_TICKS);
     }
 
     fn is_operator_waiting(&self) -> bool {
-        (self.for_operator.as_ref()).is_some_and(|check| !check.has_read_all)
+        self.for_operator
+            .as_ref()
+            .is_some_and(|check| !check.has_read_all)
     }
 
-    /// Begins the check that is due. `found` counts the damaged files since the start.
+    /// Starts a scrub if one is due, and returns its trigger. `corrupt_count` is the number of
+    /// corrupt files found since the node's start.
     fn begin(&mut self, found: u64, now: u64) -> Option<Cause> {
         let has_paused = |ticks| self.ended_at.is_none_or(|at| now >= at + ticks);
-        // A disk that has damaged one file has often damaged more.
+        // A disk that has corrupted one file has often corrupted more.
         let is_suspect = found > self.found_before && has_paused(DAMAGE_PAUSE_TICKS);
 
         let cause = match self.running {
             Some(Cause::Operator) => return None,
-            // It takes the place of a regular check, which is slow and may be far advanced.
+            // An operator's scrub preempts a periodic one, which is slow and may already have
+            // passed most files.
             _ if self.is_operator_waiting() && has_paused(OPERATOR_PAUSE_TICKS) => Cause::Operator,
             None if now >= self.regular_at || is_suspect => Cause::Regular,
             _ => return None,
@@ -94,7 +101,7 @@ impl Checks {
     }
 
     fn end(&mut self, found: u64, now: u64) {
-        // The next check shows whether the new files are intact.
+        // After corruption, scrub again soon to verify the repaired files.
         let pause = if found > self.found_before {
             self.interval_ticks.min(DAMAGE_PAUSE_TICKS)
         } else {
@@ -119,7 +126,7 @@ impl<S: Service> NodeLoop<S> {
     }
 
     pub(super) fn poll_checks(&mut self) {
-        // The check would miss the files of the backend until the node has listed them.
+        // A scrub would miss the backend's files until the backend has listed them.
         let replica = &self.parts.replica;
         if replica.raft().is_some() && !replica.backend().report().knows_its_files {
             return;
@@ -169,8 +176,8 @@ impl<S: Service> NodeLoop<S> {
         }
     }
 
-    /// Reports on the last check of an operator. With `start`, orders one unless one is in
-    /// progress.
+    /// Reports on the last scrub that an operator has requested. If `start` is true, first requests
+    /// a new scrub, unless one is in progress.
     pub(super) fn check_for_operator(&mut self, start: bool) -> Option<FileCheck> {
         if start && !self.checks.is_operator_waiting() {
             self.checks.for_operator = Some(FileCheck::default());

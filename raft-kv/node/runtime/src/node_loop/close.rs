@@ -15,25 +15,25 @@ use super::{NodeLoop, Parts};
 use crate::service::Service;
 use crate::threads::DiskThreads;
 
-/// How long a node may take to stop after an election timeout, in which it transfers leadership.
-/// That leaves the process 0.3 s to end within 5 s. If the log is not closed by then, the disk does
-/// not respond.
+/// The time limit for closing the log, after the election timeout that a stopping node gets to
+/// transfer leadership. It leaves the process 0.3 s to exit within 5 s. If the log is not closed by
+/// then, the disk is unresponsive.
 pub(super) const CLOSE_MAX: Duration = Duration::from_millis(4700);
 
-/// How long a node that has failed waits for its threads, which may hang in a broken disk.
+/// How long a failed node waits for its threads, which may hang on a broken disk.
 const RELEASE_MAX: Duration = Duration::from_secs(3);
 
 impl<S: Service> NodeLoop<S> {
     /// Waits until the data directory and the port are free. Many errors advise another start, and
     /// an application may follow that advice at once, in the same process.
     pub(super) async fn release_after_failure(self, exit: &Exit) {
-        // Everything else ends now, so that no client or peer waits for this node.
+        // Drop the rest of the node now, so that no client or peer waits for it.
         let (threads, port, data_dir) = {
-            let node = self;
-            (node.parts.threads, node.parts.port, node.parts.data_dir)
+            let this = self;
+            (this.parts.threads, this.parts.port, this.parts.data_dir)
         };
 
-        // The directory is still locked, so no other start can come between.
+        // The data directory is still locked, so no node can start before the halt file is written.
         if let Exit::Fatal(fatal) = exit
             && let Some(reason) = fatal.reason_to_halt()
         {
@@ -53,9 +53,9 @@ impl<S: Service> NodeLoop<S> {
         let _ = timeout_at(ends_by, port.closed()).await;
     }
 
-    /// Writes what the writer has, and closes the log cleanly.
+    /// Flushes and closes the log, stops the disk threads, and waits until the port is free.
     pub(super) async fn close(self) -> Exit {
-        // The node no longer leads, however long the rest takes.
+        // Publish the loss of leadership now, because closing may take long.
         drop(self.parts.publisher);
 
         let Parts { threads, port, .. } = self.parts;
@@ -74,10 +74,10 @@ impl<S: Service> NodeLoop<S> {
         let left = ends_by.saturating_duration_since(Instant::now());
         let exit = close_within(left, move || writer.close()).await;
 
-        // The snapshot threads hold the data directory. What they do is not needed any more.
+        // Cancel the remaining disk jobs, because their threads keep the data directory in use.
         let (ended, end) = oneshot::channel();
         std::thread::spawn(move || {
-            // Closing their files may wait for the disk.
+            // Dropping the threads closes their files, which may block on the disk.
             drop((fetches, checks, name_checks));
             workers.stop();
             let _ = ended.send(());
@@ -94,8 +94,8 @@ impl<S: Service> NodeLoop<S> {
     }
 }
 
-/// Keeps the node from starting again. This has no time limit, because the node serves nothing any
-/// more, and its end may cause a restart.
+/// Writes the halt file, which prevents the node from starting again. The write has no timeout,
+/// because the node no longer serves anything, and its exit may trigger a restart.
 async fn record_halt(data_dir: PathBuf, reason: String) {
     let written = spawn_blocking(move || {
         if let Err(error) = halt_file::write(&data_dir, &reason) {
@@ -103,23 +103,28 @@ async fn record_halt(data_dir: PathBuf, reason: String) {
             error!(%error, "cannot create {}; do not start this node again", file.display());
         }
     });
-    // This fails only if the runtime ends.
+    // The task fails only if the runtime shuts down.
     let _ = written.await;
 }
 
-/// Runs `close` on a thread of its own: a disk that hangs must not keep the process from ending.
+/// Closes the log on a separate thread, with a timeout, so that a hanging disk cannot keep the
+/// process from exiting.
 async fn close_within(
     limit: Duration,
     close: impl FnOnce() -> Result<(), CloseError> + Send + 'static,
 ) -> Exit {
     let (done, closed) = oneshot::channel();
     let thread = std::thread::Builder::new().name("raft-log-close".into());
-    if let Err(error) = thread.spawn(move || drop(done.send(close()))) {
+    let spawned = thread.spawn(move || {
+        let _ = done.send(close());
+    });
+    if let Err(error) = spawned {
         return Exit::Log(format!("cannot start a thread to close it: {error}"));
     }
     match timeout(limit, closed).await {
         Ok(Ok(Ok(()))) => Exit::Stopped,
-        // This is a clean stop, because the entries that did not fit were never acknowledged.
+        // A full disk still allows a clean stop, because the entries that did not fit were never
+        // acknowledged.
         Ok(Ok(Err(error @ CloseError::Full { .. }))) => {
             warn!(%error, "stopped on a full disk");
             Exit::Stopped

@@ -1,4 +1,5 @@
-//! Metrics that the node's loop counts.
+//! Metrics that the node loop records: leader changes, failed proposals, voter replacements and
+//! heartbeat round-trip times.
 
 use std::collections::BTreeMap;
 
@@ -8,17 +9,17 @@ use tokio::time::Instant;
 
 use crate::monitoring::{AtomicHistogram, Histogram};
 
-/// After this number of ticks, a heartbeat without an answer counts as lost.
+/// A heartbeat counts as lost if it has no response after this many ticks.
 const RESPONSE_TICKS_MAX: u64 = 500;
 
 #[derive(Debug, Default)]
 pub(super) struct Counts {
-    /// Leaders seen since the start.
+    /// The number of leaders that this node has seen since its start.
     pub(super) leaders: u64,
     last_leader: Option<(Term, NodeId)>,
-    /// Commands that ended as not applied or unknown.
+    /// The number of commands that were not applied, or whose outcome is unknown.
     pub(super) failed: u64,
-    /// Replacements of dead voters that this node has begun.
+    /// The number of dead voters whose replacement this node has begun.
     pub(super) replacements: u64,
     round_trips: BTreeMap<NodeId, RoundTrips>,
 }
@@ -42,7 +43,7 @@ impl Counts {
         }) = notice
         {
             let leader = Some((*term, *leader));
-            // Several events can name the same leader.
+            // Several role changes can name the same leader and term, which count only once.
             if std::mem::replace(&mut self.last_leader, leader) != leader {
                 self.leaders += 1;
             }
@@ -60,14 +61,15 @@ impl Counts {
         }
     }
 
-    /// Starts to measure a heartbeat.
+    /// Starts to measure the round-trip time, if the outgoing message is a heartbeat.
     pub(super) fn sent(&mut self, envelope: &Envelope, tick: u64) {
         let Message::HeartbeatRequest { id, .. } = envelope.message else {
             return;
         };
 
         let peer = self.round_trips.entry(envelope.to.node).or_default();
-        // One heartbeat at a time is enough. If its answer is lost, the next one is measured.
+        // Measuring one heartbeat at a time is enough. If its response is lost, a later heartbeat
+        // is measured.
         let waits = peer
             .awaited
             .is_some_and(|(_, _, sent)| tick < sent + RESPONSE_TICKS_MAX);
@@ -76,7 +78,7 @@ impl Counts {
         }
     }
 
-    /// Ends the measurement when the heartbeat's answer arrives.
+    /// Records the round-trip time, if the incoming message responds to the measured heartbeat.
     pub(super) fn heard(&mut self, envelope: &Envelope) {
         let Message::HeartbeatResponse { id, .. } = envelope.message else {
             return;

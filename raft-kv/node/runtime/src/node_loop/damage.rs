@@ -1,7 +1,8 @@
-//! The list of the damaged files that are not repaired yet, and the count of repairs.
+//! Tracks the corrupt files that are not repaired yet, and counts the repairs.
 //!
-//! The replica does the repairs. This list only observes them, for the status, the metrics and
-//! operators. A file counts as repaired when the next start would no longer need the damaged one.
+//! The replica does the repairs. This module only observes them, for the status, the metrics and
+//! scrub reports. A file counts as repaired when the next start would no longer need the corrupt
+//! copy.
 
 use std::collections::BTreeMap;
 
@@ -13,30 +14,32 @@ use tracing::{info, warn};
 use super::{NodeLoop, Parts};
 use crate::service::Service;
 
-/// The status names at most this number of files.
+/// Limit on the corrupt files that the status names.
 const SHOWN_MAX: usize = 3;
-/// The report for an operator names at most this number of files.
+/// Limit on the corrupt files that a scrub report names.
 const REPORTED_MAX: usize = 100;
 
 #[derive(Debug, Default)]
 pub(super) struct DamagedFiles {
-    /// By name.
+    /// The corrupt files that are not repaired yet, by file name.
     unrepaired: BTreeMap<String, Unrepaired>,
-    /// The number of damaged files since the start.
+    /// The number of corrupt files found since the node's start.
     found: u64,
     repairs: BTreeMap<FileKind, u64>,
-    /// The files that were damaged during the last check of an operator, by name.
+    /// The files that were corrupt during the last scrub that an operator has requested, by name.
     listed: BTreeMap<String, DamagedFile>,
-    /// Whether that check is still reading.
+    /// Whether an operator's scrub is still running, so that new corruption is added to its report.
     pub(super) is_listing: bool,
-    /// Whether the log is being repaired because it has forgotten entries. No file shows that.
+    /// Whether the log is being repaired because it has lost acknowledged entries, although no file
+    /// is corrupt.
     has_forgotten: bool,
 }
 
 #[derive(Debug)]
 struct Unrepaired {
     found: FoundDamage,
-    /// Whether the start has replaced the file, and only its entries may still be missing.
+    /// Whether the file was set aside and replaced at startup, so that only its entries may still
+    /// be missing.
     is_set_aside: bool,
 }
 
@@ -52,7 +55,7 @@ impl DamagedFiles {
         files
     }
 
-    /// Returns whether the damage is new.
+    /// Records a corrupt file. Returns false if the file is already known to be corrupt.
     fn add(&mut self, found: FoundDamage) -> bool {
         if self.unrepaired.contains_key(&found.name) {
             return false;
@@ -62,16 +65,16 @@ impl DamagedFiles {
         warn!("a file is corrupt, so this node replaces it. Check the disk. Details: {what}");
         self.found += 1;
         if self.is_listing {
-            self.listed.insert(found.name.clone(), listed(&found));
+            self.listed
+                .insert(found.name.clone(), to_report_entry(&found));
         }
 
-        let is_set_aside = false;
         let name = found.name.clone();
         self.unrepaired.insert(
             name,
             Unrepaired {
                 found,
-                is_set_aside,
+                is_set_aside: false,
             },
         );
         true
@@ -87,7 +90,7 @@ impl DamagedFiles {
         }
     }
 
-    /// Counts forgotten entries like a damaged segment.
+    /// Counts a loss of acknowledged entries, and its repair, like a corrupt log segment.
     pub(super) fn notice(&mut self, notice: &Notice) {
         match notice {
             Notice::Core(Event::EntriesForgotten { .. }) => {
@@ -110,7 +113,7 @@ impl DamagedFiles {
         self.found
     }
 
-    pub(super) fn unrepaired(&self) -> usize {
+    pub(super) fn unrepaired_count(&self) -> usize {
         self.unrepaired.len()
     }
 
@@ -120,7 +123,7 @@ impl DamagedFiles {
         FileKind::ALL.map(count).to_vec()
     }
 
-    /// The lines for the status.
+    /// Describes the unrepaired files as problems for the status.
     pub(super) fn problems(&self) -> impl Iterator<Item = Problem> {
         let line = |file: &Unrepaired| {
             let what = &file.found.what;
@@ -129,22 +132,25 @@ impl DamagedFiles {
             ))
         };
 
-        let more = self.unrepaired.len().saturating_sub(SHOWN_MAX);
-        let more = (more > 0)
-            .then(|| Problem::other(format!("also corrupt: {}", counted(more, "more file"))));
+        let omitted = self.unrepaired.len().saturating_sub(SHOWN_MAX);
+        let more = (omitted > 0)
+            .then(|| Problem::other(format!("also corrupt: {}", counted(omitted, "more file"))));
         let shown = self.unrepaired.values().take(SHOWN_MAX);
         shown.map(line).chain(more)
     }
 
-    /// Begins the list for a check of an operator.
+    /// Starts a new list of corrupt files for an operator's scrub, with the files that are still
+    /// unrepaired.
     pub(super) fn begin_list(&mut self) {
-        let known = self.unrepaired.iter();
-        let known = known.map(|(name, file)| (name.clone(), listed(&file.found)));
-        self.listed = known.collect();
+        self.listed = self
+            .unrepaired
+            .iter()
+            .map(|(name, file)| (name.clone(), to_report_entry(&file.found)))
+            .collect();
         self.is_listing = true;
     }
 
-    /// Completes the report of that check.
+    /// Adds the corrupt and the repaired files to the report of an operator's scrub.
     pub(super) fn add_list_to(&self, mut check: FileCheck) -> FileCheck {
         let (repaired, unrepaired): (Vec<_>, Vec<_>) =
             self.listed.values().partition(|file| file.is_repaired);
@@ -156,7 +162,7 @@ impl DamagedFiles {
     }
 }
 
-fn listed(found: &FoundDamage) -> DamagedFile {
+fn to_report_entry(found: &FoundDamage) -> DamagedFile {
     DamagedFile {
         kind: found.kind,
         name: found.name.clone(),
@@ -166,11 +172,12 @@ fn listed(found: &FoundDamage) -> DamagedFile {
 }
 
 impl<S: Service> NodeLoop<S> {
-    /// Records the damage or the repair that an event reports. Returns whether the replica needs
-    /// the event.
+    /// Records the corruption or the repair that a disk event reports. Returns whether to pass the
+    /// event on to the replica.
     pub(super) fn observe_damage(&mut self, event: &DiskEvent<S::Backend>) -> bool {
         match event {
-            // Each report orders a write, and these must not pile up behind a call that hangs.
+            // Each report makes the replica rewrite the file `members`, and these writes must not
+            // pile up behind a hanging disk call.
             DiskEvent::Damage(found) if found.kind == FileKind::Members => {
                 return self.damage.add(found.clone()) || self.watchdog.problem().is_none();
             }
@@ -184,16 +191,16 @@ impl<S: Service> NodeLoop<S> {
             DiskEvent::SegmentsRetired(_) => self.damage.remove_repaired(|file| {
                 file.found.kind == FileKind::Superblock && !file.is_set_aside
             }),
-            // The new snapshot has the name of the damaged one.
+            // A new snapshot repairs a corrupt one that has the same file name.
             DiskEvent::Worker(WorkerResult::Taken {
                 finished: Ok(finished),
                 ..
             }) => {
                 let taken = Remedy::ReplaceSnapshot(convert::snapshot_file(finished.id()));
                 self.damage
-                    .remove_repaired(|it| it.found.remedy == Some(taken));
+                    .remove_repaired(|file| file.found.remedy == Some(taken));
             }
-            // This may replace a file whose damage is less than a tick old.
+            // The backend's job may replace a file whose corruption was found since the last tick.
             DiskEvent::Worker(WorkerResult::Backend(_)) => self.poll_damage(),
             _ => {}
         }
@@ -201,14 +208,14 @@ impl<S: Service> NodeLoop<S> {
     }
 
     fn add_damage_of_log(&mut self, found: FoundDamage) {
-        // A slow check may report a file that is repaired already.
+        // A slow scrub may report a file that is already repaired.
         if !is_replaced(&self.parts, &found) {
             self.damage.add(found);
         }
     }
 
-    /// Finds the damage that the backend has marked in its files, and the repairs that no event
-    /// reports.
+    /// Collects the corruption that the backend has found in its files, and the repairs that no
+    /// event reports.
     pub(super) fn poll_damage(&mut self) {
         let replica = &self.parts.replica;
         for found in replica.backend().report().damaged_files {
@@ -226,8 +233,8 @@ impl<S: Service> NodeLoop<S> {
     }
 }
 
-/// Whether a file is no longer in use. Always false for the superblock and the file `members`,
-/// whose replacements have the same names.
+/// Whether a corrupt file is no longer in use. Always false for the superblock and the file
+/// `members`, whose replacements have the same names.
 fn is_replaced<S: Service>(parts: &Parts<S>, found: &FoundDamage) -> bool {
     match found.kind {
         FileKind::Segment => {
@@ -242,7 +249,7 @@ fn is_replaced<S: Service>(parts: &Parts<S>, found: &FoundDamage) -> bool {
         // All other files belong to the backend.
         _ => {
             let damaged = parts.replica.backend().report().damaged_files;
-            !damaged.iter().any(|it| it.name == found.name)
+            !damaged.iter().any(|file| file.name == found.name)
         }
     }
 }

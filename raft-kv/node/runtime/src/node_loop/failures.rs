@@ -1,5 +1,5 @@
-//! Failures of tasks in the background. No client waits for these tasks, so only the status, the
-//! health checks and the metrics can show that they fail.
+//! Tracks the failures of background tasks. No client waits for these tasks, so only the status,
+//! the health checks and the metrics can show that they fail.
 
 use std::collections::BTreeMap;
 
@@ -10,28 +10,29 @@ use raft_node_replica::{Backend, DiskEvent, Notice, WorkerResult, Written};
 use super::damage::DamagedFiles;
 use crate::monitoring::TaskMetrics;
 
-/// How long a failure is shown if its task may never run again, in ticks.
+/// How long the status shows the failure of a task that may never run again.
 const SHOWN_TICKS: u64 = 1_500;
 
+/// A kind of background task whose failures are reported.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Task {
     /// Take a snapshot.
     Snapshot,
     /// Read a snapshot for a follower.
     Send,
-    /// Get a snapshot to a follower. The fault is often the follower's.
+    /// Transfer a snapshot to a follower. A failure is often the follower's fault.
     Transfer,
     /// Store the snapshot of another node.
     Receive,
     /// Save the files of the backend.
     Backend,
-    /// Find the files intact.
+    /// Scrub the files. Each corrupt file counts as a failure.
     Check,
     /// Write a small file or the audit log, or remove any file.
     Files,
 }
 
-/// The tasks, with their names in the metrics.
+/// All background tasks, with their names in the metrics.
 const TASKS: [(Task, &str); 7] = [
     (Task::Snapshot, "snapshot"),
     (Task::Send, "send"),
@@ -42,14 +43,15 @@ const TASKS: [(Task, &str); 7] = [
     (Task::Files, "files"),
 ];
 
-/// What ends a failure, apart from a success of its task.
+/// The condition that clears a task's failure, even if the task does not succeed again.
 #[derive(Clone, Copy, Debug)]
 enum End {
-    /// This time, in ticks since the start.
+    /// The failure expires at this tick.
     At(u64),
-    /// The node has a later snapshot than this one.
+    /// The failure is cleared once the node has a snapshot after this index.
     SnapshotAfter(Index),
-    /// The node has these entries, and has lost none.
+    /// The failure is cleared once the commit index reaches this index, and no lost entries are
+    /// missing.
     Committed(Index),
 }
 
@@ -66,14 +68,14 @@ pub(super) struct Failures {
 }
 
 impl Failures {
-    /// Records a failure. It ends by itself unless it happens again.
+    /// Records a task's failure, which expires unless it happens again.
     pub(super) fn add(&mut self, task: Task, why: String, now: u64) {
         self.add_until(task, why, End::At(now + SHOWN_TICKS));
     }
 
     fn add_until(&mut self, task: Task, why: String, end: End) {
         *self.counts.entry(task).or_default() += 1;
-        // The first reason stays, because later ones often only follow from it.
+        // Keep the first reason, because later ones are often only its consequences.
         self.present.entry(task).or_insert(Failure { why, end }).end = end;
     }
 
@@ -141,7 +143,7 @@ impl Failures {
         }
     }
 
-    /// Forgets the failures that have ended.
+    /// Removes the failures that have expired or are resolved.
     pub(super) fn expire(&mut self, raft: Option<&Raft>, now: u64) {
         self.present.retain(|_, failure| match (failure.end, raft) {
             (End::At(end), _) => now < end,
@@ -151,12 +153,13 @@ impl Failures {
         });
     }
 
-    /// The lines for the status.
+    /// Describes the current failures as problems for the status.
     pub(super) fn problems(&self) -> impl Iterator<Item = Problem> {
         self.present.iter().map(|(task, failure)| match task {
-            // A node must not count as unhealthy because of another one.
+            // A node must not count as unhealthy because of a faulty follower.
             Task::Transfer => Problem::other(&failure.why),
-            // The cause may be the state machine. An error of the disk has its own advice.
+            // The state machine may be the cause, so do not blame the disk. A disk error has its
+            // own hint.
             Task::Snapshot => ProblemKind::TaskFailed
                 .with_text(format!("a background task has failed: {}", failure.why)),
             _ => ProblemKind::TaskFailed.with_text(format!(
@@ -171,7 +174,7 @@ impl Failures {
             let mut is_failing = self.present.contains_key(&task);
             let mut failures = self.counts.get(&task).copied().unwrap_or(0);
             if task == Task::Check {
-                is_failing |= damage.unrepaired() > 0;
+                is_failing |= damage.unrepaired_count() > 0;
                 failures += damage.found();
             }
             TaskMetrics {

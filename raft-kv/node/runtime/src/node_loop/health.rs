@@ -1,5 +1,4 @@
-//! What the loop remembers for health checks and the status page: the last leaders, and whether it
-//! keeps up.
+//! Tracks the recent leaders and the apply lag, for health checks and the status page.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -9,29 +8,29 @@ use raft_node_replica::ticks::tick_times;
 
 use crate::monitoring::SeenLeader;
 
-/// How many of the last leaders are remembered.
+/// Limit on the length of the history of recent leaders.
 const LEADERS_MAX: usize = 4;
 /// Commit indexes that arrive within this many ticks share one entry of [`Health::unapplied`].
 const SAMPLE_TICKS: u64 = 10;
 /// Limit on the entries of [`Health::unapplied`]. The newest entry then covers all later indexes.
 const SAMPLES_MAX: usize = 32;
-/// For how long after its last applied entry a node counts as making progress.
+/// A node counts as making progress for this long after it has applied an entry.
 const PROGRESS_PAUSE_MAX: Duration = Duration::from_secs(1);
 
-/// Times are in ticks since the start of the loop.
+/// The history of recent leaders, and the apply lag. Times are in ticks since the loop's start.
 #[derive(Debug, Default)]
 pub(super) struct Health {
     leader: Option<(NodeId, Term)>,
     leader_since: u64,
-    /// Newest first.
+    /// The most recent leaders, newest first.
     leaders: VecDeque<Leadership>,
     /// The highest commit index that the node has heard of.
     committed: Index,
     /// The last applied index, and when it was reached.
     applied: Index,
     applied_at: u64,
-    /// Commit indexes that the node has not applied yet, each with the time when it heard of the
-    /// first one that the entry covers. Oldest first.
+    /// Samples of the commit indexes that are not applied yet, oldest first. Each has the tick at
+    /// which the node learned of the first index that the sample covers.
     unapplied: VecDeque<(u64, Index)>,
 }
 
@@ -40,12 +39,12 @@ struct Leadership {
     node: NodeId,
     term: Term,
     since: u64,
-    /// How long there was no leader before; none for the first since the start.
+    /// How long the node was leaderless before. `None` for the first leader since the start.
     after: Option<u64>,
 }
 
 impl Health {
-    /// Reads the leader's commit index from a message.
+    /// Records the leader's commit index from an `AppendEntries` or a heartbeat.
     pub(super) fn hear(&mut self, envelope: &Envelope) {
         if let Message::AppendRequest { commit, .. } | Message::HeartbeatRequest { commit, .. } =
             &envelope.message
@@ -88,9 +87,8 @@ impl Health {
         self.note_applied(applied, now);
     }
 
-    /// Under load, a node is always a few entries behind what it hears. So this does not ask
-    /// whether everything is applied, but how long ago the node heard of the oldest entry that is
-    /// not.
+    /// Updates the samples of the apply lag. Under load, a node is always a few entries behind the
+    /// commit index. So the lag is the age of the oldest committed entry that is not applied.
     fn note_applied(&mut self, applied: Index, now: u64) {
         if applied != self.applied {
             self.applied = applied;
@@ -100,8 +98,8 @@ impl Health {
         self.unapplied.retain(|(_, index)| *index > applied);
         let full = self.unapplied.len() >= SAMPLES_MAX;
         match self.unapplied.back_mut() {
-            // Combined with the last sample, so that a busy node needs little memory. The delay can
-            // only be overestimated.
+            // Merge the commit index into the last sample, so that a busy node needs little memory.
+            // Merging can only overestimate the lag.
             Some((since, index)) if full || now - *since < SAMPLE_TICKS => *index = self.committed,
             Some((_, index)) if *index == self.committed => {}
             _ if self.committed > applied => self.unapplied.push_back((now, self.committed)),
@@ -109,7 +107,7 @@ impl Health {
         }
     }
 
-    /// The last leaders, newest first.
+    /// Returns the most recent leaders, newest first.
     pub(super) fn leaders(&self, now: u64) -> Vec<SeenLeader> {
         let seen = |leadership: &Leadership| SeenLeader {
             node: leadership.node.0,
@@ -125,15 +123,16 @@ impl Health {
         tick_times(now.saturating_sub(self.leader_since))
     }
 
-    /// How long ago the node heard of the oldest committed entry that it has not applied. Zero if
-    /// it has applied all of them.
+    /// Returns how long ago the node learned of its oldest committed but unapplied entry, or zero
+    /// if there is none.
     pub(super) fn behind_for(&self, now: u64) -> Duration {
         let oldest = self.unapplied.front();
         let late = oldest.map_or(0, |(since, _)| now.saturating_sub(*since));
         tick_times(late)
     }
 
-    /// Whether the node has just applied an entry. This tells an overloaded node from a stuck one.
+    /// Whether the node has recently applied an entry, which tells an overloaded node from a stuck
+    /// one.
     pub(super) fn makes_progress(&self, now: u64) -> bool {
         tick_times(now.saturating_sub(self.applied_at)) <= PROGRESS_PAUSE_MAX
     }

@@ -1,5 +1,5 @@
-//! Tracks which peers have connected to this node, for its log, its status and its readiness. See
-//! [`verification`](crate::peers::verification) for the decision whose messages count.
+//! Tracks which peers have connected to this node, for its log messages, its status and its
+//! readiness. [`verification`](crate::peers::verification) decides whose messages are accepted.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -21,7 +21,7 @@ const UNVERIFIED_TIMEOUTS: u64 = 2;
 /// Kubernetes caches a name for 30.
 const READINESS_WAIT_TICKS: u64 = 3_500;
 
-/// What is known about the connections that other nodes have opened.
+/// The verification state of the peers that have connected to this node.
 #[derive(Debug, Default)]
 pub(super) struct InboundPeers {
     unverified: BTreeMap<NodeId, UnverifiedProcess>,
@@ -31,10 +31,10 @@ pub(super) struct InboundPeers {
     has_finished_waiting: bool,
 }
 
-/// A process that has connected with the id of a peer, but does not answer at the peer's address.
+/// A process that has connected with the id of a peer, but does not respond at the peer's address.
 #[derive(Debug)]
 struct UnverifiedProcess {
-    /// The address that it reports for itself.
+    /// The address that the process advertises.
     address: String,
     first_heard: u64,
     last_heard: u64,
@@ -42,7 +42,8 @@ struct UnverifiedProcess {
 }
 
 impl<S: Service> NodeLoop<S> {
-    /// Records who connects, and who is verified.
+    /// Records that a peer's process has connected, has sent an unverified message, or was
+    /// verified.
     pub(super) fn track_inbound_peer(&mut self, event: &PeerEvent) {
         let now = self.parts.replica.ticks();
         let inbound = &mut self.inbound_peers;
@@ -118,8 +119,8 @@ impl<S: Service> NodeLoop<S> {
             })
     }
 
-    /// After the start: a running voter that has not connected to this node. It may still resolve
-    /// this node's name to an earlier IP address, so the two could not form a quorum yet.
+    /// Returns a running voter that has not connected since this node's start. The voter may still
+    /// resolve this node's name to an earlier IP address, so the two could not form a quorum yet.
     pub(super) fn voter_yet_to_connect(&self) -> Option<NodeId> {
         let inbound = &self.inbound_peers;
         if inbound.has_finished_waiting {
@@ -134,7 +135,7 @@ impl<S: Service> NodeLoop<S> {
     }
 }
 
-/// Says that a process at `address` claims to be a node that this one dials at `expected`.
+/// Describes a process at `address` that claims to be `node`, which this node dials at `expected`.
 fn describe_unverified(node: NodeId, address: &str, expected: &str) -> Problem {
     let what = format!(
         "ignoring a process at {address} that claims to be node {node}, because this node does not find it at {expected}; if the process is a copy, stop it"

@@ -1,9 +1,9 @@
-//! The events of the node loop. They come from clients, from other nodes, and from the node's own
-//! threads, and each source has its own queue.
+//! The input queues of the node loop: one for clients, one for peers, and one for the node's own
+//! threads.
 //!
 //! No queue grows without limit. A request waits in the task of its connection while the queue is
-//! full, and `clients::quota` limits the number and size of requests. Messages of other nodes hold
-//! permits for their size. The node's threads send one answer for each job.
+//! full, and client quotas limit the number and size of requests. Peer messages hold permits for
+//! their size. The node's threads send one result for each job.
 
 use std::sync::Arc;
 
@@ -16,46 +16,47 @@ use crate::monitoring::{MonitorRequest, SendRequest};
 use crate::retirement::RetirementNotice;
 use crate::service::Service;
 
-/// Limit on the number of request batches in the queue, and on that of messages.
+/// The capacity of the queue of request batches, and of the queue of peer messages.
 const WAITING_MAX: usize = 1024;
 
-/// A message of another node, with its share of the bytes that may be in the queue.
+/// A queued event from a peer, with the permit for its size in bytes.
 pub(crate) struct QueuedPeerEvent {
     pub event: PeerEvent,
     pub _permit: Option<OwnedSemaphorePermit>,
 }
 
-/// An event from the process of the node.
+/// An event from the node's own threads and tasks, as opposed to peers and clients.
 #[allow(
     clippy::large_enum_variant,
     reason = "nearly all events are from the disk"
 )]
 pub(crate) enum LocalEvent<T: Backend> {
     Disk(DiskEvent<T>),
-    /// A question of the HTTP server. It is not a [`LoopRequest`], because those wait while the
-    /// disk lags, and then the answers matter most.
+    /// A monitoring request, usually from the HTTP server. It is not a [`LoopRequest`], because
+    /// those wait while the disk lags, which is when monitoring matters most.
     Monitor(MonitorRequest),
     Check(CheckEvent),
     Retirement(RetirementNotice),
     Stop(StopStep),
 }
 
-/// An event from the threads that check the files. They report damage as a [`DiskEvent`].
+/// An event from the scrub threads. They report corruption separately, as a [`DiskEvent`].
 pub(crate) enum CheckEvent {
-    /// The check with this number has read this much in total.
+    /// The scrub with this sequence number has read this many files and bytes in total.
     Progress {
         number: u64,
         files: u64,
         bytes: u64,
         has_read_all: bool,
     },
+    /// The file `members` was read, and is not corrupt.
     MembersIntact,
 }
 
-/// The queue of the node loop for events from its process.
+/// The sender of the node loop's queue of [`LocalEvent`]s.
 pub(crate) type LocalQueue<T> = mpsc::UnboundedSender<LocalEvent<T>>;
 
-/// The sending ends of the queues.
+/// The senders of the node loop's three input queues.
 pub(crate) struct Inbox<S: Service> {
     pub requests: RequestQueue<S>,
     pub peers: mpsc::Sender<QueuedPeerEvent>,
@@ -73,26 +74,28 @@ impl<S: Service> Clone for Inbox<S> {
 }
 
 impl<S: Service> Inbox<S> {
-    /// A function that asks the node loop.
+    /// Returns a function that sends monitoring requests to the node loop.
     pub(crate) fn monitor(&self) -> SendRequest {
         let local = self.local.clone();
         // If the node loop has ended, the request is dropped, and its sender notices that.
-        Arc::new(move |ask| drop(local.send(LocalEvent::Monitor(ask))))
+        Arc::new(move |request| {
+            let _ = local.send(LocalEvent::Monitor(request));
+        })
     }
 }
 
-/// The receiving ends of the queues, for the node loop.
+/// The receivers of the node loop's three input queues.
 pub(crate) struct InboxReceivers<S: Service> {
     pub requests: mpsc::Receiver<LoopRequest<S>>,
     pub peers: mpsc::Receiver<QueuedPeerEvent>,
     pub local: mpsc::UnboundedReceiver<LocalEvent<S::Backend>>,
 }
 
-/// Creates the queues of a node.
+/// Creates the node loop's input queues.
 pub(crate) fn inbox<S: Service>() -> (Inbox<S>, InboxReceivers<S>) {
     let (requests, requests_in) = mpsc::channel(WAITING_MAX);
     let (peers, peers_in) = mpsc::channel(WAITING_MAX);
-    // Needs no limit, because most of it answers the jobs of this node.
+    // The local queue is unbounded, because most of its events are results of this node's own jobs.
     let (local, local_in) = mpsc::unbounded_channel();
 
     (

@@ -1,4 +1,4 @@
-//! How busy the clients keep the node: rates over the last seconds, for its status.
+//! Computes the request rates, write latency and sync time of the last seconds, for the status.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -13,22 +13,22 @@ use crate::monitoring::Histogram;
 
 /// Time between two samples, in ticks: one second.
 const SAMPLE_TICKS: u64 = 100;
-/// How many samples are kept. The oldest is five seconds older than the next one.
+/// The number of samples in the sliding window, which therefore spans five seconds.
 const SAMPLES_MAX: usize = 5;
-/// The least number of syncs that show how fast the disk is.
+/// The minimum number of log syncs from which the average sync time is computed.
 const SYNCS_MIN: u32 = 5;
 
 #[derive(Debug, Default)]
 pub(super) struct Load {
-    /// Oldest first.
+    /// The sliding window of samples, oldest first.
     samples: VecDeque<Sample>,
     activity: Activity,
 }
 
-/// Totals since the start of the node.
+/// One sample of the request and sync counters, as totals since the node's start.
 #[derive(Debug)]
 struct Sample {
-    /// In ticks since the start of the loop.
+    /// When the sample was taken, in ticks since the loop's start.
     at: u64,
     reads: u64,
     writes: u64,
@@ -47,8 +47,9 @@ impl Load {
 
     pub(super) fn sample(&mut self, now: u64, traffic: &TrafficMetrics, log: &Counters) {
         let of = |kind| {
-            let mut kinds = traffic.requests.iter();
-            kinds
+            traffic
+                .requests
+                .iter()
                 .find(|requests| requests.kind == kind)
                 .expect("every node counts reads and writes")
         };
@@ -86,7 +87,7 @@ impl Load {
         }
     }
 
-    /// How long a sync of the log has taken on average. None if there were only a few.
+    /// Returns the average duration of a log sync, or `None` if there were too few syncs.
     pub(super) fn sync_time(&self) -> Option<Duration> {
         let first = self.samples.front()?;
         let last = self.samples.back()?;
@@ -94,19 +95,19 @@ impl Load {
         (syncs >= SYNCS_MIN).then(|| (last.sync_time - first.sync_time) / syncs)
     }
 
-    /// As of the last sample.
+    /// Returns the request rates and the write latency as of the last sample.
     pub(super) fn activity(&self) -> Activity {
         self.activity
     }
 }
 
-/// Requests that the cluster has decided. A node that does not lead refuses many more, and the
-/// clients send them to the leader.
+/// Counts the requests with a final outcome: success or rejection. Requests that a follower
+/// redirects to the leader do not count.
 fn carried_out(requests: &KindMetrics) -> u64 {
     requests.ok + requests.refused
 }
 
-/// How many per second, rounded up: what happens at all is not shown as 0.
+/// Returns the rate per second, rounded up so that rare events do not show as 0.
 fn rate(count: u64, time: Duration) -> u64 {
     (count as f64 / time.as_secs_f64().max(1.0)).ceil() as u64
 }
@@ -118,9 +119,11 @@ mod tests {
 
     fn metrics(writes: u64, slow: u64) -> TrafficMetrics {
         let mut traffic = Traffic::default().metrics();
-        let kinds = &mut traffic.requests;
-        let of_writes = kinds.iter_mut().find(|kind| kind.kind == Kind::Write);
-        let of_writes = of_writes.unwrap();
+        let of_writes = traffic
+            .requests
+            .iter_mut()
+            .find(|requests| requests.kind == Kind::Write)
+            .unwrap();
         of_writes.ok = writes;
         of_writes.unavailable = 1000;
         of_writes.unknown = 9;
@@ -151,6 +154,7 @@ mod tests {
         let quiet = load.activity();
         assert_eq!((quiet.writes, quiet.write_p99_us), (0, None));
     }
+
     #[test]
     fn the_speed_of_the_disk_is_known_after_some_syncs() {
         let mut load = Load::default();

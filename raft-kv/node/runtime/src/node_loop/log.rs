@@ -1,4 +1,4 @@
-//! Log messages about the decisions of the replica.
+//! Writes log messages for the notices of the replica and the events of `raft-core`.
 
 use std::collections::BTreeSet;
 
@@ -12,10 +12,10 @@ use tracing::{debug, info, warn};
 
 use super::problems::slow_member;
 
-/// Limits the memory of [`RejectedVotes`], because nodes that are no members can ask for votes too.
+/// Limit on the size of [`RejectedVotes`], because non-members can send `RequestVote` too.
 const REJECTIONS_MAX: usize = 256;
 
-/// The rejections of candidates that were logged since this node last got a leader.
+/// The vote rejections that were logged since this node last learned of a leader.
 #[derive(Debug, Default)]
 pub(super) struct RejectedVotes(BTreeSet<(NodeId, VoteRejection)>);
 
@@ -37,7 +37,7 @@ impl RejectedVotes {
     }
 }
 
-/// Logs a notice.
+/// Writes the log message for a notice of the replica.
 pub(super) fn notice(notice: &Notice, advisor: Advisor) {
     match notice {
         Notice::Core(event) => core_event(event),
@@ -53,7 +53,7 @@ pub(super) fn notice(notice: &Notice, advisor: Advisor) {
             warn!(%last, error = %why, "cannot receive a snapshot");
         }
         Notice::Warning(problem) => warn!("{}", advisor.advise(*problem.clone())),
-        // The thread that has done the job logs it.
+        // The worker thread that saves the state logs the result itself.
         Notice::StateSaved | Notice::StateNotSaved { .. } => {}
         Notice::VersionRaised { versions } => info!(
             version = versions.cluster,
@@ -94,7 +94,7 @@ pub(super) fn notice(notice: &Notice, advisor: Advisor) {
         Notice::SnapshotNotSent { to, why } => {
             warn!(%to, "cannot send a snapshot: {why}; trying again");
         }
-        // A notice of a later version of the replica.
+        // A later version of the replica may add kinds of notices.
         #[allow(unreachable_patterns)]
         other => info!(?other, "notice"),
     }
@@ -131,7 +131,7 @@ fn core_event(event: &Event) {
         Event::MemberSlow { node, why } => warn!("{}", slow_member(*node, *why)),
         Event::MemberNoLongerSlow { node } => info!("node {node} no longer counts as slow"),
         Event::PeerReplaced { member, now } => lost(*member, *now),
-        // `Problems` and `RejectedVotes` log these, but not each time.
+        // `Problems` and `RejectedVotes` log these events, without duplicates.
         Event::ProtocolViolation { .. } | Event::VoteRejected { .. } => {}
         Event::EntriesLost { member } => warn!(
             "node {} has lost entries to corruption or a rollback; sending them again",
@@ -165,7 +165,8 @@ fn core_event(event: &Event) {
 }
 
 fn lost(member: MemberId, now: MemberId) {
-    // This node does not know yet that the member was bound.
+    // The member has just started for the first time, and this node has not yet learned of its
+    // incarnation.
     if member.incarnation == UNSTARTED {
         return;
     }

@@ -1,4 +1,7 @@
-//! Changes the membership for operators, and answers them.
+//! Proposes operators' membership changes and replies to them, and binds unstarted members to their
+//! nodes.
+
+use std::collections::BTreeMap;
 
 use raft_core::{Outcome, ProposalId, RoleName};
 use raft_node_replica::NotApplied;
@@ -12,19 +15,25 @@ use crate::peers::FoundNode;
 use crate::service::Service;
 
 impl<S: Service> NodeLoop<S> {
-    /// Changes the membership as planned on the one in force.
+    /// Proposes an operator's membership change. The outcome is sent to `reply_to` once it is
+    /// known.
     pub(super) fn change(
         &mut self,
         change: &MemberCommand,
         answer: oneshot::Sender<ChangeOutcome>,
     ) {
         match self.propose_change(change) {
-            Ok(id) => drop(self.changes.insert(id, answer)),
-            Err(outcome) => drop(answer.send(outcome)),
+            Ok(id) => {
+                self.changes.insert(id, answer);
+            }
+            Err(outcome) => {
+                let _ = answer.send(outcome);
+            }
         }
     }
 
-    /// Returns the proposal to wait for, or the outcome if nothing was proposed.
+    /// Plans a membership change on the current membership, and proposes it. Returns the proposal's
+    /// id, or the final outcome if nothing was proposed.
     fn propose_change(&mut self, change: &MemberCommand) -> Result<ProposalId, ChangeOutcome> {
         let unreachable_after_ticks = self.parts.clients.unreachable_after_ticks;
         let me = self.parts.replica.identity().member.node;
@@ -36,7 +45,7 @@ impl<S: Service> NodeLoop<S> {
         };
         let replica = &mut self.parts.replica;
         if let MemberCommand::Add { node, .. } = change {
-            // The cluster must not raise its version beyond that of the new member.
+            // The cluster version must not be upgraded beyond what the new member supports.
             replica.hear_release(node.member, node.boot, node.release.clone());
         }
 
@@ -47,8 +56,7 @@ impl<S: Service> NodeLoop<S> {
         if status.role != RoleName::Leader {
             return Err(ChangeOutcome::NotMade(replica.not_leader()));
         }
-        // Every member must support a version that is being raised, so no member may be added
-        // meanwhile.
+        // Every member must support a pending version upgrade, so no member may be added meanwhile.
         if status.membership.is_joint() || !status.membership_committed || replica.is_raising() {
             return Err(ChangeOutcome::InProgress);
         }
@@ -60,46 +68,49 @@ impl<S: Service> NodeLoop<S> {
                 status: Box::new(status),
             });
         };
-        let proposed = replica.change_membership(change, status.membership_at);
-        proposed.map_err(ChangeOutcome::NotMade)
+        replica
+            .change_membership(change, status.membership_at)
+            .map_err(ChangeOutcome::NotMade)
     }
 
-    /// On the leader: binds the unstarted members whose nodes answer.
+    /// On the leader: binds each unstarted member to the incarnation of the node that now responds
+    /// at its address.
     pub(super) fn bind_started_nodes(&mut self) {
         let mut problem = None;
         for found in self.started_nodes() {
             let replica = &mut self.parts.replica;
             replica.hear_release(found.member, found.boot, found.release);
-            // All other obstacles pass, and the next tick tries again.
+            // All other errors are transient, and the next tick retries.
             if let Err(NotApplied::Refused(why)) = replica.bind_member(found.member) {
                 problem = Some(why);
             }
         }
 
-        self.problems.cannot_join(problem);
+        self.problems.record_join_rejection(problem);
     }
 
-    /// The nodes that answer at the addresses of unstarted members, if this node leads. The
-    /// handshake has checked their ids, and that they belong to no other cluster.
+    /// Returns the nodes that respond at the addresses of unstarted members, if this node leads.
+    /// The handshake has checked their ids, and that they belong to no other cluster.
     fn started_nodes(&mut self) -> Vec<FoundNode> {
-        // On a follower, the log may be old, and such a member may already lead.
-        let raft = self.parts.replica.raft();
-        let raft = raft.filter(|raft| raft.role() == RoleName::Leader);
-        let unstarted = raft.map(|raft| unstarted_addresses(raft.membership()));
-        let unstarted = unstarted.unwrap_or_default();
+        // A follower's log may be stale, and a member that it lists as unstarted may already lead.
+        let unstarted = match self.parts.replica.raft() {
+            Some(raft) if raft.role() == RoleName::Leader => unstarted_addresses(raft.membership()),
+            _ => BTreeMap::new(),
+        };
 
-        // Only the settings could be wrong, and they were checked at the start.
+        // Only invalid settings can cause this error, and they were validated at the start.
         let peers = &mut self.parts.peers;
         if let Err(error) = peers.set_unstarted(unstarted.keys().copied().collect()) {
             tracing::error!(%error, "cannot connect to peers");
         }
 
-        let found = unstarted.iter();
-        let found = found.filter_map(|(node, address)| peers.found_at(*node, address));
-        found.collect()
+        unstarted
+            .iter()
+            .filter_map(|(node, address)| peers.found_at(*node, address))
+            .collect()
     }
 
-    /// Answers who waits for a change of the membership.
+    /// Sends the outcome of a membership change to the operator who requested it.
     pub(super) fn on_changed(&mut self, id: ProposalId, outcome: Outcome) {
         let Some(answer) = self.changes.remove(&id) else {
             return;

@@ -1,8 +1,9 @@
-//! The node loop in production. It receives events, passes them to the replica, and carries out the
-//! resulting actions. The replica makes the decisions, and the simulator drives the same code.
+//! The node's event loop. It receives events, passes them to the replica, and executes the
+//! resulting actions. The replica makes the decisions, and the simulator drives the same replica
+//! code.
 //!
-//! A round takes everything that has arrived. So one write to the log, one append for each follower
-//! and one round of reads cover all of it.
+//! Each iteration, called a round, takes all queued events. So one log write, one `AppendEntries`
+//! for each follower and one batch of reads cover all of them.
 //!
 //! The loop waits only for its inbox and its clock. Other threads write, read and send.
 
@@ -70,18 +71,20 @@ use problems::Problems;
 use publisher::Publisher;
 use watchdog::Watchdog;
 
-/// The number of waiting events of each other kind that one round takes.
+/// Limit on the local events, and on the peer events, that one round of the loop processes.
 const ROUND_MAX: usize = 1024;
-/// A round that has this number of requests takes no more batches of them.
+/// A round of the loop takes no further batch once it has this many client requests.
 const REQUESTS_MAX: usize = 4096;
-/// How long a round works for clients. Then other events get their turn, whatever clients send.
+/// The time budget for client requests in one round, so that clients cannot starve other events.
 const CLIENTS_TIME: Duration = Duration::from_millis(5);
 
 type ActionOf<S> = Action<<S as Service>::Backend, ClientWrite<ProtocolOf<S>>, ClientRead<S>>;
 
-/// What the loop works with.
+/// The components that the node loop owns: the replica, the service, the network and the disk
+/// threads.
 pub(crate) struct Parts<S: Service> {
-    /// Dropped first, because dropping the threads may wait for the disk.
+    /// Publishes the node's state to its handles. This field is first so that it is dropped before
+    /// the threads, which may block on the disk.
     pub(crate) publisher: Publisher,
     pub(crate) replica: ReplicaOf<S>,
     pub(crate) service: S,
@@ -98,34 +101,36 @@ pub(crate) struct Parts<S: Service> {
     /// Whether the data directory holds a restored state. The file with that state is removed
     /// when the cluster is formed.
     pub(crate) has_restored_state: bool,
-    /// The damaged files that this start has found.
+    /// The corrupt files that were found while opening the data directory.
     pub(crate) damage_at_start: Vec<FoundDamage>,
-    /// Exists while this node knows that it was removed.
+    /// The marker file that records this node's removal from the cluster.
     pub(crate) removed: Arc<MarkerFile>,
     pub(crate) processor: ProcessorMonitor,
     pub(crate) port: Port,
-    /// The tasks that retire the predecessors of this cluster. Dropping this ends them.
+    /// The tasks that retire the predecessors of this cluster. Dropping this field aborts them.
     pub(crate) notices: Notices,
     pub(crate) advisor: Advisor,
     pub(crate) liveness: Arc<Liveness>,
 }
 
-/// What has arrived since the last round.
+/// The events that one round of the node loop processes.
 struct Round<S: Service> {
     local: Vec<LocalEvent<S::Backend>>,
     peers: Vec<QueuedPeerEvent>,
-    /// The first request. The others stay in their queue until there is time for them.
+    /// The round's first client request. The others stay queued until there is time for them.
     request: Option<LoopRequest<S>>,
     takes_requests: bool,
-    /// When the time for clients ends.
+    /// The time at which the round must stop working on client requests.
     ends: Instant,
 }
 
+/// The event loop that drives one node's replica and service.
 pub(crate) struct NodeLoop<S: Service> {
     parts: Parts<S>,
     round: Round<S>,
     started: Instant,
-    /// The time since a member last sent a message. It counts only while a member is connected.
+    /// The time since the last Raft message from any member. It counts only while a member is
+    /// connected.
     silent_ticks: u64,
     /// Whether the service has more to do than one round had time for.
     service_is_busy: bool,
@@ -139,15 +144,15 @@ pub(crate) struct NodeLoop<S: Service> {
     inbound_peers: InboundPeers,
     counts: Counts,
     load: Load,
-    /// As of the last sample.
+    /// The size of the replicated state, sampled once a second.
     state_size: StateSize,
-    /// The operators who wait for a change of the membership.
+    /// The reply channels of the membership changes in progress, by proposal.
     changes: BTreeMap<ProposalId, oneshot::Sender<ChangeOutcome>>,
-    /// The operators who wait for the end of a defragmentation.
+    /// The reply channels of the requests that wait for a defragmentation to finish.
     defragmenting: Vec<oneshot::Sender<bool>>,
     /// Whether the node was told to stop. Its shutdown may begin later.
     is_stopping: bool,
-    /// By when the log must be closed. Set when the shutdown begins.
+    /// The deadline for closing the log. Set when the shutdown begins.
     ends_by: Option<Instant>,
 }
 
@@ -183,17 +188,18 @@ impl<S: Service> NodeLoop<S> {
         }
     }
 
-    /// Runs until the node is told to stop, or cannot go on.
+    /// Runs the event loop until the node is told to stop or fails, and returns the exit reason.
     pub(crate) async fn run(mut self, connections: Closer) -> Exit {
-        // There are actions before any event: connect to the other nodes, apply the log.
+        // The replica has actions before the first event, such as connecting to peers and replaying
+        // the log.
         let mut result = self.carry_out_all();
         while result.is_ok() && !self.parts.replica.can_stop(self.started.elapsed()) {
             self.wait().await;
             result = self.on_events().and_then(|()| self.carry_out_all());
         }
 
-        // Each request that a round has taken gets an answer. Those in the queue end with their
-        // connections.
+        // Each request that a round has taken gets a response. Requests that are still queued fail
+        // when their connections close.
         self.parts.replica.stop();
         while let Some(action) = self.parts.replica.next_action() {
             let _ = self.carry_out(action);
@@ -201,7 +207,7 @@ impl<S: Service> NodeLoop<S> {
         let (service, context) = self.service();
         service.stop(&context);
 
-        // No new connections. Those that are open still send their last responses.
+        // Accept no new connections. Open connections still send their last responses.
         self.parts.port.stop_accepting();
         match result {
             // Clients must not wait for the rest of the shutdown before they try another node.
@@ -214,7 +220,7 @@ impl<S: Service> NodeLoop<S> {
         }
     }
 
-    /// Waits until there is something to do, and takes the events that have arrived.
+    /// Waits for an event or a timer, and moves the queued events into the next round.
     async fn wait(&mut self) {
         let replica = &mut self.parts.replica;
         let wake = self.started + replica.wakes_at(self.started.elapsed());
@@ -229,18 +235,18 @@ impl<S: Service> NodeLoop<S> {
         } = &mut self.round;
         let arrivals = &mut self.parts.arrivals;
         tokio::select! {
-            // In this order, because acknowledgements and heartbeats must not wait behind requests.
+            // Poll in this order, because acknowledgements and heartbeats must not wait behind
+            // client requests.
             biased;
             _ = arrivals.local.recv_many(local, ROUND_MAX) => {}
             _ = arrivals.peers.recv_many(peers, ROUND_MAX) => {}
             Some(first) = arrivals.requests.recv(), if takes_requests => *request = Some(first),
-            // Nothing has arrived: continue with what the last round left.
+            // No event has arrived: continue the work that the last round left unfinished.
             () = yield_now(), if is_busy => {}
             () = sleep_until(wake) => {}
         }
 
-        // Everything that has arrived belongs to this round, so that it shares one write to the
-        // disk.
+        // Add all queued events to this round, so that they share one disk write.
         while local.len() < ROUND_MAX
             && let Ok(event) = arrivals.local.try_recv()
         {
@@ -255,7 +261,7 @@ impl<S: Service> NodeLoop<S> {
         self.round.takes_requests = takes_requests;
     }
 
-    /// Passes everything that has arrived to the replica, and then the time.
+    /// Passes the round's events to the replica, and then advances the replica's clock.
     fn on_events(&mut self) -> Result<(), Exit> {
         if let Some(why) = self.parts.files.failed_sync() {
             return Err(Exit::Sync(why.clone()));
@@ -278,8 +284,8 @@ impl<S: Service> NodeLoop<S> {
 
         self.on_requests();
 
-        // The time comes last. A heartbeat that waited in the queue must count before an election
-        // timeout does.
+        // Advance the clock last, so that a queued heartbeat counts before an election timeout
+        // does.
         let now = self.started.elapsed();
         self.parts.liveness.record_round(self.started + now);
         let elapsed = self.parts.replica.advance(now);
@@ -291,8 +297,8 @@ impl<S: Service> NodeLoop<S> {
         Ok(())
     }
 
-    /// Takes requests while the round has time for them. Passes all writes as one batch, and all
-    /// reads as another.
+    /// Processes client requests within the round's time budget. The replica gets all writes as one
+    /// batch, and all reads as another.
     fn on_requests(&mut self) {
         self.round.ends = Instant::now() + CLIENTS_TIME;
         let mut all_writes = Vec::new();
@@ -327,8 +333,8 @@ impl<S: Service> NodeLoop<S> {
                 LoopRequest::Status(request) => self.report_status(request),
                 LoopRequest::Backup { caller, answer } => {
                     let replica = &self.parts.replica;
-                    // Checked against the state that is copied, because the rights may have changed
-                    // since admission.
+                    // Authorize against the state that is backed up, because permissions may have
+                    // changed since admission.
                     let allowed = S::authorize(replica.backend(), &caller, Right::Backup);
                     let backup = || {
                         let head = replica.backup_head()?;
@@ -349,7 +355,7 @@ impl<S: Service> NodeLoop<S> {
                     let allowed = S::authorize(self.parts.replica.backend(), &caller, Right::Admin);
                     let _ = answer.send(allowed.map(|()| self.check_for_operator(start)));
                 }
-                // It has begun a round, which is all that it is for.
+                // The only purpose of `Wake` is to start a round.
                 LoopRequest::Wake => {}
             }
         }
@@ -360,8 +366,8 @@ impl<S: Service> NodeLoop<S> {
         self.parts.replica.read(all_reads);
     }
 
-    /// Takes the next request, unless the round has no more time. `count` is the number of requests
-    /// that it has taken.
+    /// Takes the next client request, unless the round has reached its limits. `count` is the
+    /// number of requests taken so far.
     fn next_request(&mut self, count: usize) -> Option<LoopRequest<S>> {
         let round = &mut self.round;
         if let Some(first) = round.request.take() {
@@ -403,7 +409,7 @@ impl<S: Service> NodeLoop<S> {
         message.pass_to(&mut self.parts.replica);
     }
 
-    /// Carries out all actions, and ends the round.
+    /// Executes all pending actions of the replica, and ends the round.
     fn carry_out_all(&mut self) -> Result<(), Exit> {
         while let Some(action) = self.next_action() {
             self.carry_out(action)?;
@@ -423,7 +429,8 @@ impl<S: Service> NodeLoop<S> {
             self.parts.port.security.set_members(me, raft.membership());
         }
 
-        // Connections cannot access the replica, so they get what they need after each round.
+        // Connections cannot access the replica, so publish the state that they need after each
+        // round.
         self.parts.publisher.publish(&self.parts.replica);
         self.report_defragmentation();
         let readability = self.parts.replica.readability();
@@ -458,14 +465,14 @@ impl<S: Service> NodeLoop<S> {
             .or_else(|| replica.next_deferred_action(|| started.elapsed()))
     }
 
-    /// The service, and what it works with.
+    /// Borrows the service together with its context for this round.
     fn service(&mut self) -> (&mut S, Context<'_, S>) {
         let scheduler = &self.parts.clients.scheduler;
         let context = Context::new(&mut self.parts.replica, scheduler, self.round.ends);
         (&mut self.parts.service, context)
     }
 
-    /// The header of a response at this moment.
+    /// Returns a response header for the node's current state.
     fn header(&self) -> Header {
         let replica = &self.parts.replica;
         header::<S>(&replica.view(), replica.backend())
@@ -477,7 +484,7 @@ impl<S: Service> NodeLoop<S> {
         }
         self.parts.replica.begin_shutdown(self.started.elapsed());
         let election_timeout = self.parts.replica.election_timeout_ticks();
-        // Time to transfer leadership, and then to close the log.
+        // Allow one election timeout for the leadership transfer, plus the time to close the log.
         let timeout = tick_times(election_timeout.into()) + CLOSE_MAX;
         self.ends_by = Some(Instant::now() + timeout);
     }

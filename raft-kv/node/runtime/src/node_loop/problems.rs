@@ -9,30 +9,32 @@ use raft_node_protocol::{Advisor, NodeStatus, Problem, ProblemKind, state_percen
 use raft_node_replica::repair::NotFound;
 use tracing::{info, warn};
 
-/// After this time, a node without a cluster logs what it waits for. Most clusters are formed at
-/// once.
+/// A node that waits this long for its cluster to form logs the reason. Most clusters form
+/// immediately.
 const INFO_TICKS: u64 = 100;
-/// After this time, it logs a warning. Starting all nodes by hand may take half a minute.
+/// A node that waits this long for its cluster to form logs a warning. Starting all nodes by hand
+/// may take half a minute.
 const WARN_TICKS: u64 = 3_000;
 
-/// After this time without a leader, a node that has lost entries logs what to do.
+/// A node that has lost entries logs a warning after this long without a leader.
 const NO_SENDER_TICKS: u64 = 500;
 
-/// A sync that takes this long makes writes slow. Usual disks need up to 20 ms.
+/// The log sync time from which the disk counts as slow. Typical disks need up to 20 ms.
 const SLOW_SYNC: Duration = Duration::from_millis(200);
 
-/// A survey that takes this long is logged. Usually it takes a few milliseconds.
+/// A restarted node logs its survey of the other voters if it takes this long. A survey usually
+/// takes a few milliseconds.
 const SLOW_SURVEY_TICKS: u64 = 100;
 
-/// How long a contradiction is shown after its last sign.
+/// How long the status shows a member's contradicting data after it was last observed.
 const CONTRADICTION_TICKS: u64 = 1_000;
 
-/// The present problems.
+/// The node's current problems, with the state that keeps each from being logged twice.
 #[derive(Debug, Default)]
 pub(super) struct Problems {
     advisor: Advisor,
     no_space: bool,
-    /// How long a sync takes, if that is too long.
+    /// The average log sync time, while the disk counts as slow.
     slow_sync: Option<Duration>,
     waiting: Option<Waiting>,
     has_logged_survey: bool,
@@ -40,22 +42,25 @@ pub(super) struct Problems {
     quorum_wiped: bool,
     unusable: bool,
     tls_mismatch: bool,
-    /// What this node has lost to damage and not received again, in words.
+    /// Describes the entries that this node has lost to corruption, and has not received again.
     lost_entries: Option<Problem>,
-    /// Since when it has waited for these entries without a leader, and whether that was logged.
+    /// The tick since which the node has waited for its lost entries without a leader, and whether
+    /// that wait was logged.
     no_sender: Option<(u64, bool)>,
-    /// The problems of the backend that were logged. The status asks the backend itself.
+    /// The backend's problems that are already logged. The status gets them from the backend
+    /// directly.
     backend: Vec<Problem>,
-    /// Why the node of an unstarted member is refused.
+    /// Why the leader rejects the node that has started at the address of an unstarted member.
     cannot_join: Option<String>,
     state_size: StateSize,
-    /// Like `state_size`, for the user who has used most of its share.
+    /// Like `state_quota_level`, but for the user who is closest to their storage quota.
     share_size: StateSize,
-    /// Members whose data contradicts that of this node, the problem, and when it was last seen.
+    /// The members whose data contradicts this node's, each with a description and the tick at
+    /// which it was last observed.
     contradictions: BTreeMap<MemberId, (String, u64)>,
 }
 
-/// The size of the data, compared with `--state-max`.
+/// How close a size is to its storage quota, such as `--state-max`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 enum StateSize {
     #[default]
@@ -64,6 +69,7 @@ enum StateSize {
     AtLimit,
 }
 
+/// A node's wait for its cluster to form: the reason, its start, and how it was logged.
 #[derive(Debug)]
 struct Waiting {
     what_for: String,
@@ -71,7 +77,7 @@ struct Waiting {
     logged: LogLevel,
 }
 
-/// The level at which the wait was logged.
+/// The highest level at which the wait for the cluster has been logged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum LogLevel {
     Nothing,
@@ -80,7 +86,8 @@ enum LogLevel {
 }
 
 impl StateSize {
-    /// The size may go up and down around a level. So the level ends only 5 % below its start.
+    /// Returns the level for a new usage in percent. A level ends only 5 % below its start, so that
+    /// a size near a threshold does not flap.
     fn after(self, percent: u128) -> Self {
         match (percent, self) {
             (100.., _) | (95.., Self::AtLimit) => Self::AtLimit,
@@ -111,11 +118,11 @@ impl Problems {
         }
     }
 
-    /// Records how long a sync of the log takes, if there were enough to know it.
+    /// Records the average log sync time, or nothing if there were too few syncs.
     pub(super) fn sync_time(&mut self, time: Option<Duration>) {
         let Some(time) = time else { return };
 
-        // The time may go up and down around the limit.
+        // Halve the limit while the disk is slow, so that a sync time near the limit does not flap.
         let limit = match self.slow_sync {
             Some(_) => SLOW_SYNC / 2,
             None => SLOW_SYNC,
@@ -129,9 +136,9 @@ impl Problems {
         }
     }
 
-    /// Records whether TLS prevents a connection to a peer. The network logs the details, but has no
-    /// advice.
-    pub(super) fn tls_mismatch(&mut self, exists: bool) {
+    /// Records whether a TLS mismatch prevents a connection to a peer. The transport logs the
+    /// details, but gives no hint on how to fix it.
+    pub(super) fn record_tls_mismatch(&mut self, exists: bool) {
         if exists && !self.tls_mismatch {
             self.warn(ProblemKind::TlsMismatch.with_text("cannot agree on TLS with a peer"));
         }
@@ -139,7 +146,7 @@ impl Problems {
     }
 
     /// Records why clients cannot connect to this node, if they cannot.
-    pub(super) fn unusable(&mut self, why: Option<Problem>) {
+    pub(super) fn record_unusable(&mut self, why: Option<Problem>) {
         match (std::mem::replace(&mut self.unusable, why.is_some()), why) {
             (false, Some(why)) => self.warn(why),
             (true, None) => info!("clients can connect to this node again"),
@@ -147,9 +154,14 @@ impl Problems {
         }
     }
 
-    /// Records the size of the data, and its limit; 0 for none. `share_percent` is as in
-    /// [`NodeStatus`].
-    pub(super) fn state_size(&mut self, state_bytes: u64, state_max: u64, share_percent: u64) {
+    /// Records the size of the state and its quota, where 0 means no quota. `share_percent` is the
+    /// highest usage of any user's quota, as in [`NodeStatus`].
+    pub(super) fn record_state_size(
+        &mut self,
+        state_bytes: u64,
+        state_max: u64,
+        share_percent: u64,
+    ) {
         let before = (self.state_size, self.share_size);
         self.state_size = before.0.after(state_percent(state_bytes, state_max));
         self.share_size = before.1.after(share_percent.into());
@@ -158,7 +170,7 @@ impl Problems {
         status.state_bytes = state_bytes;
         status.state_max = state_max;
         status.share_percent = share_percent;
-        // This is called often, so only a rise is logged.
+        // The size is recorded every second, so only a higher level is logged.
         if (self.state_size > before.0 || self.share_size > before.1)
             && let Some(warning) = status.state_warning()
         {
@@ -166,7 +178,7 @@ impl Problems {
         }
     }
 
-    /// Logs once for whom the node waits after its start.
+    /// Logs once which voters a restarted node waits for, if its survey is slow.
     pub(super) fn survey_wait(&mut self, wait: Option<Problem>, now_ticks: u64) {
         if let Some(wait) = wait
             && now_ticks >= SLOW_SURVEY_TICKS
@@ -177,8 +189,8 @@ impl Problems {
         }
     }
 
-    /// Records why no other node seems to reach this one, if that is so.
-    pub(super) fn unheard(&mut self, why: Option<Problem>) {
+    /// Records whether no member can reach this node, and logs the problem when it begins.
+    pub(super) fn record_unreachable(&mut self, why: Option<Problem>) {
         let before = std::mem::replace(&mut self.unheard, why.is_some());
         if let (false, Some(why)) = (before, why) {
             self.warn(why);
@@ -186,16 +198,16 @@ impl Problems {
     }
 
     /// Records whether a majority of the voters has lost its data.
-    pub(super) fn quorum_wiped(&mut self, why: Option<Problem>) {
+    pub(super) fn record_quorum_wiped(&mut self, why: Option<Problem>) {
         let before = std::mem::replace(&mut self.quorum_wiped, why.is_some());
         if let (false, Some(why)) = (before, why) {
             self.warn(why);
         }
     }
 
-    /// Records whether this node lacks entries that it has lost to damage. `not_found` is what the
-    /// other nodes could not supply.
-    pub(super) fn lost_entries(
+    /// Records whether this node lacks entries that it has lost to corruption. `not_found`
+    /// describes the entries that the other nodes could not supply.
+    pub(super) fn record_lost_entries(
         &mut self,
         raft: Option<&Raft>,
         not_found: Option<&NotFound>,
@@ -253,16 +265,19 @@ impl Problems {
         self.lost_entries = Some(problem);
     }
 
-    /// Records the problems of the backend.
-    pub(super) fn backend(&mut self, problems: Vec<Problem>) {
-        for new in problems.iter().filter(|it| !self.backend.contains(it)) {
+    /// Records the backend's current problems, and logs the new ones.
+    pub(super) fn record_backend_problems(&mut self, problems: Vec<Problem>) {
+        for new in problems
+            .iter()
+            .filter(|problem| !self.backend.contains(problem))
+        {
             self.warn(new.clone());
         }
         self.backend = problems;
     }
 
-    /// Records why the node of an unstarted member is refused, if one is.
-    pub(super) fn cannot_join(&mut self, problem: Option<String>) {
+    /// Records why the leader rejects the node of an unstarted member, and logs a new reason.
+    pub(super) fn record_join_rejection(&mut self, problem: Option<String>) {
         if let Some(new) = &problem
             && problem != self.cannot_join
         {
@@ -271,10 +286,10 @@ impl Problems {
         self.cannot_join = problem;
     }
 
-    /// Records that the data of a member contradicts that of this node. Such signs can follow each
-    /// other quickly.
+    /// Records that a member's data contradicts this node's. Repeated reports in quick succession
+    /// are logged only once.
     pub(super) fn contradiction(&mut self, member: MemberId, what: String, now_ticks: u64) {
-        // A peer can connect again and again with new incarnations, so old entries must go.
+        // Remove expired entries, because a peer can reconnect with ever new incarnations.
         self.contradictions
             .retain(|_, (_, seen)| now_ticks - *seen < CONTRADICTION_TICKS);
         if !self.contradictions.contains_key(&member) {
@@ -283,15 +298,16 @@ impl Problems {
         self.contradictions.insert(member, (what, now_ticks));
     }
 
-    /// Recent contradictions between the data of members and that of this node, in words.
+    /// Describes the recent contradictions between members' data and this node's.
     pub(super) fn contradictions_at(&self, now_ticks: u64) -> impl Iterator<Item = &String> {
-        let all = self.contradictions.values();
-        let recent = all.filter(move |(_, seen)| now_ticks - seen < CONTRADICTION_TICKS);
-        recent.map(|(what, _)| what)
+        self.contradictions
+            .values()
+            .filter(move |(_, seen)| now_ticks - seen < CONTRADICTION_TICKS)
+            .map(|(what, _)| what)
     }
 
-    /// Records what the node waits for, and why that may never happen, if known. None once the
-    /// cluster is formed.
+    /// Records and logs the node's wait for its cluster to form. `waits_for` is `None` once the
+    /// cluster is formed. `obstacle` says why the cluster may never form, if that is known.
     pub(super) fn waits_for(
         &mut self,
         what_for: Option<String>,
@@ -321,7 +337,7 @@ impl Problems {
                     info!("this node has not joined a cluster yet: {what_for}");
                 }
             }
-            // The reason is new, so the time begins again.
+            // The reason for the wait is new, so restart the timer.
             _ => {
                 self.waiting = Some(Waiting {
                     what_for,
@@ -332,7 +348,7 @@ impl Problems {
         }
     }
 
-    /// The problems, for the status.
+    /// Returns the problems that the status shows.
     pub(super) fn problems(&self) -> impl Iterator<Item = Problem> {
         let full = self
             .no_space
@@ -352,7 +368,7 @@ fn slow_disk(sync_time: Duration) -> Problem {
     ))
 }
 
-/// Describes a member that is much slower than a majority, and says what helps.
+/// Describes a member that is much slower than a majority, and suggests a fix.
 pub(super) fn slow_member(node: NodeId, why: Slowness) -> String {
     let why = match why {
         Slowness::Disk { sync_micros } => format!(
@@ -393,7 +409,10 @@ mod tests {
         };
         assert_eq!(problem(Some(199)), "");
         assert!(problem(Some(400)).contains("a sync takes 400 ms"));
-        assert!(problem(None).contains("400 ms"), "nothing was written");
+        assert!(
+            problem(None).contains("400 ms"),
+            "without new syncs, the problem stays"
+        );
         assert!(problem(Some(120)).contains("120 ms"));
         assert_eq!(problem(Some(99)), "");
     }
@@ -404,7 +423,7 @@ mod tests {
         let mut problems = Problems::default();
         let mut levels = |sizes: &[u64]| {
             let level = |size: &u64| {
-                problems.state_size(*size, 1000, 0);
+                problems.record_state_size(*size, 1000, 0);
                 problems.state_size
             };
             sizes.iter().map(level).collect::<Vec<_>>()
@@ -418,7 +437,7 @@ mod tests {
             [AtLimit, AtLimit, AtLimit, NearLimit]
         );
         assert_eq!(levels(&[1000, 0, 790]), [AtLimit, Normal, Normal]);
-        problems.state_size(u64::MAX, 0, 0);
+        problems.record_state_size(u64::MAX, 0, 0);
         assert_eq!(problems.state_size, Normal, "there is no limit");
     }
 
@@ -435,7 +454,7 @@ mod tests {
         assert_eq!(
             logged(Some("n3"), 150),
             Some(LogLevel::Nothing),
-            "something else"
+            "a new reason restarts the timer"
         );
         assert_eq!(logged(Some("n3"), 250), Some(LogLevel::Info));
         assert_eq!(logged(Some("n3"), 3149), Some(LogLevel::Info));

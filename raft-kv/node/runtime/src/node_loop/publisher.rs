@@ -1,4 +1,4 @@
-//! Shows the program that runs a node what the node loop knows.
+//! Publishes the cluster view and the applied index from the node loop to the node's handles.
 
 use raft_core::{Index, RoleName};
 use raft_node_machine::creation_time;
@@ -7,16 +7,17 @@ use tokio::sync::watch;
 
 use crate::monitoring::status::ClusterView;
 
-/// The channels that the handles of a node watch. They wake a task only for a change.
+/// The watch channels that a node's handles subscribe to. They wake a subscriber only if a value
+/// changes.
 #[derive(Default)]
 pub(crate) struct Publisher {
     pub(crate) view: watch::Sender<ClusterView>,
-    /// The last applied entry. It is kept up to date only while a task watches it.
+    /// The applied index. It is kept up to date only while it has a subscriber.
     pub(crate) applied: watch::Sender<Index>,
 }
 
 impl Publisher {
-    /// Publishes the state at the end of a round.
+    /// Publishes the cluster view and the applied index at the end of a round of the node loop.
     pub(super) fn publish<B: Backend, W, R>(&self, replica: &Replica<B, W, R>) {
         let now = replica.view();
         let version = replica.version();
@@ -52,7 +53,7 @@ impl Publisher {
     }
 }
 
-/// A node that has ended knows no leader. This also runs after a panic, and at the end of the
+/// Clears the published leader when the node stops, including after a panic or a shutdown of the
 /// runtime.
 impl Drop for Publisher {
     fn drop(&mut self) {

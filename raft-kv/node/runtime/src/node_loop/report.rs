@@ -1,4 +1,4 @@
-//! What a node reports about itself: its status, its metrics, and problems with other nodes.
+//! Collects a node's status, its metrics, and its problems with other nodes.
 
 use raft_core::{Index, MemberId, NodeId, Raft, RoleName, Term};
 use raft_node_protocol::{NodeStatus, Problem, ProblemKind, Readability, Reply, days_until};
@@ -15,15 +15,16 @@ use crate::monitoring::{LogTail, MonitorRequest, NodeMetrics, NodeState, PeerMet
 use crate::port::handshake::is_duplicate_process;
 use crate::service::{ProtocolOf, Service, Viewer};
 
-/// A node warns that no member reaches it after this number of election timeouts in which it heard
-/// no message, although it was connected to a member.
+/// A node warns that it is unreachable after this many election timeouts without a message,
+/// although it is connected to a member.
 const UNHEARD_TIMEOUTS: u64 = 3;
 
 /// The number of newest entries whose terms `/status.json` shows.
 const RECENT_ENTRIES: u64 = 32;
 
 impl<S: Service> NodeLoop<S> {
-    /// Updates the report after the clock has moved on by `elapsed` ticks.
+    /// Runs the periodic monitoring and maintenance, after the clock has advanced by `elapsed`
+    /// ticks.
     pub(super) fn on_tick(&mut self, elapsed: u32) {
         let ticks = self.parts.replica.ticks();
         self.silent_ticks = match self.reached_member() {
@@ -39,18 +40,22 @@ impl<S: Service> NodeLoop<S> {
             self.parts.replica.on_refused_by_cluster();
         }
 
-        let what_for = self.parts.replica.waits_for().map(|it| self.in_words(it));
-        let in_vain = self.waits_in_vain().map(|it| self.in_words(it));
+        let what_for = self
+            .parts
+            .replica
+            .waits_for()
+            .map(|problem| self.in_words(problem));
+        let in_vain = self.waits_in_vain().map(|problem| self.in_words(problem));
         self.problems.waits_for(what_for, in_vain, ticks);
         self.problems.survey_wait(self.survey_wait(), ticks);
         let unheard = self.unheard();
-        self.problems.unheard(unheard);
-        self.problems.quorum_wiped(self.quorum_wiped());
+        self.problems.record_unreachable(unheard);
+        self.problems.record_quorum_wiped(self.quorum_wiped());
         let replica = &self.parts.replica;
         self.problems
-            .lost_entries(replica.raft(), replica.not_found(), ticks);
+            .record_lost_entries(replica.raft(), replica.not_found(), ticks);
         let of_backend = self.parts.replica.state_problems();
-        self.problems.backend(of_backend);
+        self.problems.record_backend_problems(of_backend);
 
         self.watch_disk(elapsed);
         self.poll_damage();
@@ -69,12 +74,13 @@ impl<S: Service> NodeLoop<S> {
         self.bind_started_nodes();
     }
 
-    /// A problem with the advice of the program.
+    /// Formats a problem together with the application's hint on how to fix it.
     fn in_words(&self, problem: Problem) -> String {
         self.parts.advisor.advise(problem).to_string()
     }
 
-    /// Records the failures that no event reports, and forgets those that have ended.
+    /// Records failed writes of small files, which no event reports, and clears expired task
+    /// failures.
     fn note_failures(&mut self) {
         let now = self.parts.replica.ticks();
         if let Some(why) = self.parts.files.take_failure() {
@@ -83,7 +89,8 @@ impl<S: Service> NodeLoop<S> {
         self.failures.expire(self.parts.replica.raft(), now);
     }
 
-    /// Looks once a second at what takes too long for each tick, and for each request of a client.
+    /// Once a second, samples the values that are too expensive to compute on each tick or for each
+    /// status request.
     fn sample(&mut self) {
         let now = self.parts.replica.ticks();
         if self.load.is_due(now) {
@@ -102,7 +109,7 @@ impl<S: Service> NodeLoop<S> {
                 .size;
             self.state_size = size;
             self.problems
-                .state_size(size.bytes, size.bytes_max, size.share_percent);
+                .record_state_size(size.bytes, size.bytes_max, size.share_percent);
 
             self.load.sample(
                 now,
@@ -114,19 +121,22 @@ impl<S: Service> NodeLoop<S> {
             self.parts.port.security.check_certificate();
             let unusable = self.parts.port.security.unusable();
             self.parts.replica.set_unusable(unusable.is_some());
-            self.problems.unusable(unusable);
+            self.problems.record_unusable(unusable);
             self.problems
-                .tls_mismatch(self.parts.peers.has_tls_mismatch());
+                .record_tls_mismatch(self.parts.peers.has_tls_mismatch());
         }
     }
 
-    /// Clients may ask for this without a pause, so it must take only microseconds.
+    /// Collects the inputs of the node's status. Clients may poll the status in a tight loop, so
+    /// this method must take only microseconds.
     fn inspection(&self) -> Inspection<'_, S::Backend, ClientWrite<ProtocolOf<S>>, ClientRead<S>> {
-        let problems = self.problems.problems().chain(self.peer_problems());
-        let of_backend = self.parts.replica.state_problems();
-        let damage = self.damage.problems().chain(of_backend);
-        let problems = problems.chain(self.parts.port.problems()).chain(damage);
-        let problems = problems
+        let problems = self
+            .problems
+            .problems()
+            .chain(self.peer_problems())
+            .chain(self.parts.port.problems())
+            .chain(self.damage.problems())
+            .chain(self.parts.replica.state_problems())
             .chain(self.watchdog.problem())
             .chain(self.failures.problems());
 
@@ -146,17 +156,22 @@ impl<S: Service> NodeLoop<S> {
         }
     }
 
-    /// Answers a question of the HTTP server.
+    /// Serves a monitoring request from the HTTP server or from a handle.
     pub(super) fn on_ask(&mut self, ask: MonitorRequest) {
         match ask {
-            // After a pause, the queue may have many requests whose senders have stopped waiting.
+            // Skip abandoned requests, of which the queue may have many after the process was
+            // paused.
             MonitorRequest::State(answer) if answer.is_closed() => {}
             MonitorRequest::Metrics(answer) if answer.is_closed() => {}
             MonitorRequest::Read(_, answer) if answer.is_closed() => {}
-            MonitorRequest::State(answer) => drop(answer.send(self.node_state())),
-            MonitorRequest::Metrics(answer) => drop(answer.send(self.metrics())),
+            MonitorRequest::State(answer) => {
+                let _ = answer.send(self.node_state());
+            }
+            MonitorRequest::Metrics(answer) => {
+                let _ = answer.send(self.metrics());
+            }
             MonitorRequest::LogTail(answer) => {
-                drop(answer.send(LogTail::new(self.parts.reader.clone())));
+                let _ = answer.send(LogTail::new(self.parts.reader.clone()));
             }
             MonitorRequest::Read(freshness, answer) => self.parts.replica.read(vec![ReadRequest {
                 freshness,
@@ -171,7 +186,7 @@ impl<S: Service> NodeLoop<S> {
         }
     }
 
-    /// Answers those who wait for a defragmentation, if it has ended.
+    /// Replies to the pending defragmentation requests, if the defragmentation has finished.
     pub(super) fn report_defragmentation(&mut self) {
         let is_done = match self.parts.replica.defragmentation() {
             Defragmentation::Done => true,
@@ -183,7 +198,7 @@ impl<S: Service> NodeLoop<S> {
         }
     }
 
-    /// Answers the requests of a client for the status.
+    /// Responds to a client's status requests.
     pub(super) fn report_status(&self, request: StatusRequest<S>) {
         let viewer = Viewer {
             user: &request.user,
@@ -197,7 +212,7 @@ impl<S: Service> NodeLoop<S> {
         }
     }
 
-    /// The whole status, without the size of the data directory.
+    /// Returns the unfiltered status, without the size of the data directory.
     fn status(&self) -> NodeStatus {
         self.status_for(None, 0)
     }
@@ -208,7 +223,8 @@ impl<S: Service> NodeLoop<S> {
         node.disk_bytes = disk_bytes;
         self.parts.service.add_status(&mut node, backend, viewer);
 
-        // Clients dial these addresses. If this node is a copy, the membership has the originals.
+        // Report the overridden addresses, because clients dial them. If this node runs on a copied
+        // data directory, the membership has the addresses of the original cluster.
         for member in &mut node.members {
             if let Some(address) = self.parts.peers.moved_nodes().get(&NodeId(member.id)) {
                 member.address.clone_from(address);
@@ -230,7 +246,8 @@ impl<S: Service> NodeLoop<S> {
         let member = status.filter(|status| status.member_role.is_some() && !is_removed);
         let behind_for = self.health.behind_for(replica.ticks());
 
-        // Those who may monitor a node need not have the right to read any key.
+        // Hide the keys in problems, because permission to monitor a node does not imply permission
+        // to read keys.
         let mut node = self.status();
         if self.parts.clients.is_closed() != Some(false) {
             node.problems.iter_mut().for_each(Problem::hide_keys);
@@ -242,26 +259,28 @@ impl<S: Service> NodeLoop<S> {
             recent: replica.raft().map(recent_terms).unwrap_or_default(),
             member_by: member.map(|status| status.membership_at.index.0),
             cluster: replica.identity().cluster,
-            waits_for: replica.waits_for().map(|it| self.in_words(it)),
+            waits_for: replica.waits_for().map(|problem| self.in_words(problem)),
             leaders: self.health.leaders(replica.ticks()),
             same_leader_for: self.health.same_leader_for(replica.ticks()),
             behind_for: replica.has_caught_up().then_some(behind_for),
             is_applying: replica.backend().status().is_applying
                 || self.health.makes_progress(replica.ticks()),
             is_blocked: replica.backend().status().is_blocked,
-            is_outvoted: replica.divergence().is_some_and(|it| it.is_outvoted),
+            is_outvoted: replica
+                .divergence()
+                .is_some_and(|divergence| divergence.is_outvoted),
             readability: replica.readability(),
             voter_yet_to_connect: self.voter_yet_to_connect(),
             stopping: self.is_stopping,
         }
     }
 
-    /// The values of the metrics.
+    /// Collects the current values of all metrics.
     fn metrics(&self) -> NodeMetrics {
         let replica = &self.parts.replica;
         let status = replica.status();
         let peers = self.parts.peers.sent().map(|(node, sent)| {
-            // Only the leader knows how far the others are.
+            // Only the leader tracks the peers' progress.
             let known = status.as_ref().and_then(|status| {
                 let peer = status.peers.iter().find(|peer| peer.member.node == node)?;
                 Some(status.last.index.0.saturating_sub(peer.match_index.0))
@@ -300,10 +319,12 @@ impl<S: Service> NodeLoop<S> {
             unusable: self.parts.port.security.unusable().is_some(),
             repaired: self.damage.found() > 0,
             repairs: self.damage.repairs(),
-            damaged_files: self.damage.unrepaired(),
+            damaged_files: self.damage.unrepaired_count(),
             hanging_seconds: self.watchdog.hanging_seconds(),
             tasks: self.failures.metrics(&self.damage),
-            diverged_members: replica.divergence().map_or(0, |it| it.members.len().max(1)),
+            diverged_members: replica
+                .divergence()
+                .map_or(0, |divergence| divergence.members.len().max(1)),
             compared_index: replica.states_compared().0,
             is_comparable: replica.is_comparable(),
             lacks_entries: replica.raft().and_then(Raft::claim).is_some(),
@@ -314,12 +335,14 @@ impl<S: Service> NodeLoop<S> {
         }
     }
 
-    /// Says if so many voters have lost their data that no leader can ever be elected.
+    /// Returns a problem if so many voters have lost their data that no leader can ever be elected.
     fn quorum_wiped(&self) -> Option<Problem> {
         let replica = &self.parts.replica;
         let voters = replica.raft()?.membership().voters();
-        let wiped = replica.wiped().filter(|it| voters.contains(&it.node));
-        let wiped = wiped.count();
+        let wiped = replica
+            .wiped()
+            .filter(|member| voters.contains(&member.node))
+            .count();
         if wiped == 0 || voters.len() - wiped > voters.len() / 2 || replica.leader().is_some() {
             return None;
         }
@@ -330,7 +353,7 @@ impl<S: Service> NodeLoop<S> {
         )))
     }
 
-    /// Problems with the other members. Former members do not count.
+    /// Collects the problems with other members, ignoring former members.
     fn peer_problems(&self) -> Vec<Problem> {
         let replica = &self.parts.replica;
         if replica.readability() == Readability::Removed {
@@ -338,7 +361,7 @@ impl<S: Service> NodeLoop<S> {
                 "this node was removed from the cluster; stop it",
             )];
         }
-        // This explains all other problems, whose advice would mislead.
+        // A duplicate process explains all other problems, whose hints would mislead.
         if let Some(duplicate) = self.duplicate_process() {
             return vec![duplicate];
         }
@@ -352,8 +375,9 @@ impl<S: Service> NodeLoop<S> {
         let members = replica.raft().map_or(0, known_members);
         let matters = |node| members == 0 || known(node).is_some();
         let is_standby = |node| {
-            let raft = replica.raft();
-            raft.is_some_and(|raft| standbys(raft.membership()).any(|it| it.node == node))
+            replica
+                .raft()
+                .is_some_and(|raft| standbys(raft.membership()).any(|standby| standby.node == node))
         };
 
         let expected = |node| known(node).filter(|known| *known != UNSTARTED);
@@ -393,7 +417,7 @@ impl<S: Service> NodeLoop<S> {
         problems
     }
 
-    /// Says if this node leads, but its entries reach no quorum.
+    /// Returns a problem if this node leads, but its entries reach no quorum.
     fn replication_stall(&self) -> Option<Problem> {
         if !self.parts.replica.raft()?.is_replication_stalled() {
             return None;
@@ -403,7 +427,8 @@ impl<S: Service> NodeLoop<S> {
         ))
     }
 
-    /// Names the voters that this node waits for after its start, if there are any.
+    /// Returns a problem that names the voters for whose survey responses this restarted node
+    /// waits.
     fn survey_wait(&self) -> Option<Problem> {
         let awaited = self.parts.replica.raft()?.awaited_voters();
         if awaited.is_empty() {
@@ -412,7 +437,7 @@ impl<S: Service> NodeLoop<S> {
 
         let nodes: Vec<_> = awaited
             .iter()
-            .map(|it| format!("node {}", it.node))
+            .map(|voter| format!("node {}", voter.node))
             .collect();
         Some(ProblemKind::AwaitsVoters.with_text(format!(
             "this node has restarted, and waits for {}, in case its own disk has lost writes",
@@ -425,7 +450,8 @@ impl<S: Service> NodeLoop<S> {
         let replica = &self.parts.replica;
         let slow = replica.raft().into_iter().flat_map(Raft::slow_members);
         slow.map(|(node, why)| {
-            // A slow leader stays if transfers have not helped, or if its own has failed.
+            // A slow leader keeps its leadership if transfers have not helped, or if its own
+            // transfer has failed.
             let leads = node == replica.identity().member.node;
             let kind = if leads {
                 ProblemKind::SlowLeader
@@ -436,7 +462,8 @@ impl<S: Service> NodeLoop<S> {
         })
     }
 
-    /// Says if the members reject this node, because they have verified another process.
+    /// Returns a problem if the members refuse this node because they have verified another process
+    /// with its id.
     fn duplicate_process(&self) -> Option<Problem> {
         if self.parts.replica.leader().is_some() {
             return None;
@@ -449,7 +476,7 @@ impl<S: Service> NodeLoop<S> {
         )))
     }
 
-    /// Why the cluster that this node waits for may never be formed, if there is a sign of that.
+    /// Returns a likely reason why the cluster that this node waits for will never form.
     fn waits_in_vain(&self) -> Option<Problem> {
         if !self.parts.replica.is_forming() {
             return None;
@@ -457,19 +484,19 @@ impl<S: Service> NodeLoop<S> {
         self.parts.peers.why_bootstrap_waits()
     }
 
-    /// A member that this node is connected to, and that answers its messages.
+    /// Returns a connected member from which this node can expect Raft messages.
     fn reached_member(&self) -> Option<MemberId> {
         let raft = self.parts.replica.raft()?;
         let membership = raft.membership();
-        // Learners answer only the leader.
+        // Learners respond only to the leader.
         let leads = raft.role() == RoleName::Leader;
         self.parts.peers.connected_member(|member| {
             membership.is_voter(member) || (leads && membership.contains(member))
         })
     }
 
-    /// What to do if no member reaches this node, although this node reaches others. It may have
-    /// been started at another address than the one in the membership.
+    /// Returns a problem if no member reaches this node, although this node reaches others. The
+    /// node may have been started at another address than the one in the membership.
     fn unheard(&self) -> Option<Problem> {
         let timeout = UNHEARD_TIMEOUTS * u64::from(self.parts.replica.election_timeout_ticks());
         if self.silent_ticks < timeout {
@@ -481,8 +508,10 @@ impl<S: Service> NodeLoop<S> {
         // A removed node receives no messages, so its silence is expected.
         raft.status().member_role?;
         let me = self.parts.replica.identity().member;
-        let mut members = raft.membership().members();
-        let (_, context) = members.find(|(member, _)| *member == me)?;
+        let (_, context) = raft
+            .membership()
+            .members()
+            .find(|(member, _)| *member == me)?;
         let address = convert::address(context)?;
 
         Some(ProblemKind::Unheard { node: me.node.0 }.with_text(format!(
@@ -497,7 +526,7 @@ fn recent_terms(raft: &Raft) -> Vec<(u64, u64)> {
     let mut recent: Vec<(u64, u64)> = Vec::new();
 
     for index in last.saturating_sub(RECENT_ENTRIES - 1).max(1)..=last {
-        // The entry was compacted.
+        // A compacted entry has no known term.
         let Some(Term(term)) = raft.term_at(Index(index)) else {
             continue;
         };

@@ -8,7 +8,8 @@ use crate::retirement::{RetirementNotice, is_retirement};
 use crate::service::Service;
 
 impl<S: Service> NodeLoop<S> {
-    /// Fails if the successor of this node's cluster has sent the notice.
+    /// Handles a retirement notice. Returns a fatal error if the notice names this node's cluster,
+    /// and its sender is trusted.
     pub(super) fn on_retirement_notice(&self, notice: &RetirementNotice) -> Result<(), Exit> {
         if notice.cluster != self.parts.replica.identity().cluster {
             return Ok(());
@@ -16,10 +17,11 @@ impl<S: Service> NodeLoop<S> {
         self.retire_if_trusted(notice.by)
     }
 
-    /// Fails if the successor of this node's cluster has answered at the address of a member.
+    /// Returns a fatal error if the successor of this node's cluster has responded at the address
+    /// of a member.
     pub(super) fn check_for_successor(&self) -> Result<(), Exit> {
-        // Without TLS, anybody could have answered under a member's id. A refusal is remembered, so
-        // it may be from the time before access was closed.
+        // Without TLS, anybody could have responded under a member's id. A refusal is remembered,
+        // so it may date from before authentication was enabled.
         if self.parts.port.security.allows_plain() {
             return Ok(());
         }

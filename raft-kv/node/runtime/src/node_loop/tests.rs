@@ -1,4 +1,4 @@
-//! The rounds of the loop.
+//! Tests of the node loop: the limits of a round, a panic in a thread, and early admission.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -23,10 +23,10 @@ use crate::monitoring::MonitorRequest;
 use crate::service::BackendOf;
 use crate::threads::spawn_thread;
 
-/// It only takes time.
+/// A state machine without state, whose snapshots are slow.
 struct Nothing;
 
-/// How long a copy for a backup takes.
+/// How long the test's state machine takes to create a snapshot for a backup.
 const SNAPSHOT_TIME: Duration = CLIENTS_TIME;
 
 impl StateMachine for Nothing {
@@ -53,7 +53,7 @@ impl StateMachine for Nothing {
 type Request = LoopRequest<AnyService>;
 type Copied = Result<BackupState, RequestError>;
 
-/// A read that calls `callback` when it is answered.
+/// Creates a read request that calls `callback` when it is served.
 fn read(
     callback: impl FnOnce(Result<&BackendOf<AnyService>, NotApplied>) + Send + 'static,
 ) -> Request {
@@ -80,7 +80,8 @@ fn backup() -> (Request, oneshot::Receiver<Copied>) {
 
 async fn start(dir: &Path) -> Running<AnyService> {
     let config = NodeConfig {
-        // After a few timeouts without a leader, it would answer reads before it has a state.
+        // After a few election timeouts without a leader, the node would serve reads before it has
+        // a state.
         election_timeout: Duration::from_secs(60),
         segment_bytes: 1 << 20,
         listen: "127.0.0.1:0".into(),
@@ -90,14 +91,15 @@ async fn start(dir: &Path) -> Running<AnyService> {
     launch(config, application).await.unwrap()
 }
 
-/// Sends requests to a node, with an event before them. Returns whether the loop has processed the
-/// event before the last request, so not all of them in one round.
+/// Sends `requests` to a node, and queues a local event while they are processed. Returns whether
+/// the loop handles the event before the last request, which shows that the requests took more than
+/// one round.
 async fn gives_turns(requests: impl IntoIterator<Item = Request>) -> bool {
     let home = tempfile::tempdir().unwrap();
     let node = start(home.path()).await;
     let inbox = &node.inbox.requests;
     let local = node.inbox.local.clone();
-    // Until the node answers reads.
+    // Wait until the node serves reads.
     loop {
         let (answer, is_answered) = oneshot::channel();
         let request = read(move |state| assert!(answer.send(state.is_ok()).is_ok()));
@@ -115,7 +117,7 @@ async fn gives_turns(requests: impl IntoIterator<Item = Request>) -> bool {
     });
     let (answer, was_answered) = oneshot::channel();
     let last = read(move |_| assert!(answer.send(asked.try_recv().is_ok()).is_ok()));
-    // The loop runs when this test waits, so it finds all of them.
+    // The loop runs only while this test awaits, so all requests are queued before its next round.
     for request in [first].into_iter().chain(requests).chain([last]) {
         assert!(inbox.try_send(request).is_ok());
     }
@@ -128,7 +130,8 @@ async fn gives_turns(requests: impl IntoIterator<Item = Request>) -> bool {
     gives_turns
 }
 
-/// Otherwise, other events would wait until all requests are carried out.
+/// Without a limit on the requests of a round, other events would wait until all requests are
+/// served.
 #[tokio::test]
 async fn a_round_takes_a_limited_number_of_requests() {
     let nothing = |_| -> ReadCallback<AnyService> { Box::new(|_| {}) };

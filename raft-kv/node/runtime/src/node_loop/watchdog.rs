@@ -1,5 +1,5 @@
-//! The watchdog for the disk. It tells the core how long requests have waited for a call that does
-//! not return, and the core decides whether a leader steps down.
+//! The disk watchdog. It tells `raft-core` how long a hanging file system call has blocked
+//! requests, and `raft-core` decides whether a leader steps down.
 //!
 //! `docs/operations/troubleshooting.md` lists all waits.
 
@@ -12,29 +12,29 @@ use tracing::{info, warn};
 use super::NodeLoop;
 use crate::service::Service;
 
-/// How often a node checks that its files are still there, in ticks.
+/// The interval at which a node checks that its files still exist.
 const NAME_CHECK_TICKS: u64 = 200;
 
 #[derive(Debug, Default)]
 pub(super) struct Watchdog {
-    /// The oldest call, if it has taken too long.
+    /// The oldest file system call in progress, if it has exceeded the disk stall limit.
     hanging: Option<Call>,
     check_names_at: u64,
 }
 
-/// Whether requests wait for the thread with this role. `writers` are the lanes that write, and
-/// that they wait for at present.
+/// Whether client requests wait for the thread with this role. `writers` are the writing worker
+/// lanes that currently block requests.
 fn is_awaited(role: ThreadRole, writers: &[Lane]) -> bool {
     match role {
         ThreadRole::Reader | ThreadRole::Worker(Lane::Send | Lane::StateRead) => true,
         ThreadRole::Worker(writer) => writers.contains(&writer),
-        // The core watches the writes to the log itself, and no request waits for a check.
+        // `raft-core` watches log writes itself, and no request waits for a scrub.
         ThreadRole::Log | ThreadRole::Check => false,
     }
 }
 
 impl Watchdog {
-    /// The line for the status.
+    /// Describes the hanging file system call as a problem for the status, if there is one.
     pub(super) fn problem(&self) -> Option<Problem> {
         let call = self.hanging.as_ref()?;
         Some(ProblemKind::DiskHangs.with_text(format!(
@@ -43,7 +43,7 @@ impl Watchdog {
         )))
     }
 
-    /// 0 unless a call hangs.
+    /// Returns how long the oldest file system call has been hanging, or 0 if none hangs.
     pub(super) fn hanging_seconds(&self) -> u64 {
         let ticks = self.hanging.as_ref().map_or(0, |call| call.ticks);
         tick_times(ticks.into()).as_secs()
@@ -60,12 +60,13 @@ impl Watchdog {
 }
 
 impl<S: Service> NodeLoop<S> {
-    /// Looks at the calls in progress, after the clock has moved on by `elapsed` ticks.
+    /// Checks for hanging file system calls, after the clock has advanced by `elapsed` ticks.
     pub(super) fn watch_disk(&mut self, elapsed: u32) {
         let replica = &mut self.parts.replica;
         let writers = replica.backend().report().awaited_lanes;
 
-        // A node that sleeps always wakes up slightly late, so a pause is longer than that.
+        // Time in which the process was paused does not count. The cap is twice the longest sleep,
+        // because a timer always fires slightly late.
         let awake = elapsed.min(2 * replica.sleep_ticks_max());
         let is_awaited = |role| is_awaited(role, &writers);
         let waits = self.parts.files.advance(awake, is_awaited);

@@ -1,8 +1,8 @@
 //! Decides when an address in the setting `cluster` replaces the one in the membership, and
-//! remembers where host names have led. See `docs/addresses.md`.
+//! remembers the IP addresses of host names. See `docs/addresses.md`.
 //!
-//! The address that an operator gave last counts. So a changed entry of `cluster` replaces the
-//! membership's address, until that address changes in turn.
+//! The address that an operator gave last wins. So a changed entry of `cluster` replaces the
+//! membership's address, until that address changes too.
 
 use std::io;
 use std::net::SocketAddr;
@@ -16,12 +16,13 @@ use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 use tracing::warn;
 
-/// The pause after the file could not be written.
+/// The delay before a failed write of the file `addresses` is retried.
 const RETRY_AFTER: Duration = Duration::from_secs(1);
 
-/// What a node knows about the addresses of the members, apart from the membership.
+/// The members' addresses from sources other than the membership: the configuration and saved DNS
+/// results.
 pub(crate) struct AddressBook {
-    /// The setting `cluster`.
+    /// The addresses in the setting `cluster`.
     listed: NodeAddresses,
     /// The addresses in the membership when the node started.
     at_start: NodeAddresses,
@@ -29,8 +30,9 @@ pub(crate) struct AddressBook {
 }
 
 impl AddressBook {
-    /// Compares the setting `cluster`, `listed`, with the one that the `previous` start has saved.
-    /// `current` and `initial` are the addresses in the node's newest and first membership.
+    /// Creates the address book, by comparing the setting `cluster` (`listed`) with the value that
+    /// the `previous` start saved. `current` and `initial` are the addresses in the node's newest
+    /// and first membership.
     pub(crate) fn new(
         listed: NodeAddresses,
         previous: Option<&SavedAddresses>,
@@ -41,7 +43,8 @@ impl AddressBook {
         let adopted = std::mem::take(&mut saved.adopted);
         for (node, address) in &listed {
             let is_newer = match previous {
-                // The entry may have followed a change of the membership, and missed the next one.
+                // An edited entry is outdated if it merely copies an address that the membership
+                // adopted earlier.
                 Some(previous) => {
                     previous.listed.get(node) != Some(address)
                         && !adopted.contains(&(*node, address.clone()))
@@ -99,12 +102,12 @@ impl AddressBook {
         });
     }
 
-    /// Where an address with a host name has last led, also before this start.
+    /// Returns the IP address that a host name last resolved to, possibly before this start.
     pub(super) fn resolved(&self, address: &str) -> Option<SocketAddr> {
         self.saved.borrow().resolved.get(address).copied()
     }
 
-    /// Records where the host names of the members lead. `None` keeps the last answer for a name.
+    /// Records the IP addresses of the members' host names. `None` keeps a name's previous address.
     pub(super) fn set_resolved<'a>(
         &self,
         names: impl Iterator<Item = (&'a str, Option<SocketAddr>)>,
@@ -123,7 +126,8 @@ impl AddressBook {
         });
     }
 
-    /// Keeps the file current, which contains `on_disk` now. Ends after the book was dropped.
+    /// Returns a task that writes each change to the file `addresses`, whose current content is
+    /// `on_disk`. The task ends after the address book is dropped.
     pub(crate) fn keep_saved(
         &self,
         mut on_disk: Option<SavedAddresses>,
@@ -155,7 +159,7 @@ impl AddressBook {
     }
 }
 
-/// Reads what the previous start has saved. An unreadable file counts as missing.
+/// Reads the addresses that the previous start saved. An unreadable file counts as missing.
 pub(crate) fn read_saved(dir: &Path) -> Option<SavedAddresses> {
     SavedAddresses::read(dir).unwrap_or_else(|error| {
         warn!(%error, "cannot read {}; replacing it", SavedAddresses::path(dir).display());

@@ -1,4 +1,4 @@
-//! Connections from other nodes. Their messages become events of the node loop.
+//! Incoming peer connections, whose messages become events of the node loop.
 
 use std::io::ErrorKind;
 use std::net::{IpAddr, SocketAddr};
@@ -16,12 +16,12 @@ use super::verification::{Process, UnverifiedConnection, VerifiedPeers};
 use crate::config::check_address;
 use crate::node_loop::inbox::QueuedPeerEvent;
 
-/// Limit on the bytes of one peer's frames that wait for the node loop. Beyond it, its connection
-/// is not read.
+/// Limit on the bytes of one peer's frames that wait for the node loop. At the limit, the peer's
+/// connection is not read.
 const PEER_BYTES_MAX: u32 = 16 << 20;
 
-/// Passes the messages of a peer to the node loop until the connection ends, a message cannot be
-/// decoded, or another process answers at the peer's address.
+/// Passes a peer's messages to the node loop until the connection ends, a message cannot be
+/// decoded, or another process is verified at the peer's address.
 pub(crate) async fn serve_peer(
     link: Link,
     verified: &VerifiedPeers,
@@ -54,13 +54,13 @@ struct Incoming<'a> {
     link: Link,
     events: mpsc::Sender<QueuedPeerEvent>,
     received_bytes: &'a AtomicU64,
-    /// Limits the memory of messages that wait. When it is used up, nothing is read, and TCP slows
-    /// the peer down.
+    /// Limits the memory of queued messages. When it is used up, nothing is read, and TCP applies
+    /// backpressure to the peer.
     capacity: Arc<Semaphore>,
 }
 
 impl Incoming<'_> {
-    /// Holds the messages back until the process is verified, and then delivers them.
+    /// Buffers the peer's messages until its process is verified, and then delivers them.
     async fn hold_until(&mut self, verified: impl Future<Output = ()>) -> Option<()> {
         self.send(connected_event(&self.link.hello, self.link.remote), 0)
             .await?;
@@ -124,7 +124,8 @@ impl Incoming<'_> {
             .ok()
     }
 
-    /// A malformed frame ends the connection. The peer connects again, with a growing backoff.
+    /// Logs a decoding error and returns `None`, which ends the connection. The peer then
+    /// reconnects with a growing backoff.
     fn log_if_malformed<T>(&self, decoded: Result<T, DecodeError>) -> Option<T> {
         if let Err(error) = &decoded {
             let Link { hello, remote, .. } = &self.link;
@@ -134,7 +135,8 @@ impl Incoming<'_> {
     }
 }
 
-/// Waits until there is room for a frame. A frame larger than the limit takes all of it.
+/// Reserves queue capacity for a frame, and waits if there is none. A frame larger than the limit
+/// takes the whole capacity.
 async fn reserve(capacity: &Arc<Semaphore>, bytes: usize) -> Option<OwnedSemaphorePermit> {
     let bytes = u32::try_from(bytes).unwrap_or(u32::MAX).min(PEER_BYTES_MAX);
     capacity.clone().acquire_many_owned(bytes).await.ok()
@@ -162,7 +164,7 @@ fn peer_address(address: String, remote: IpAddr) -> Option<String> {
         Ok(all) if all.ip().is_unspecified() => {
             Some(SocketAddr::new(remote.to_canonical(), all.port()).to_string())
         }
-        // The text comes from the network, and goes into the log.
+        // Validate the address, because it comes from the network and goes into the log.
         _ => check_address(&address, true).is_ok().then_some(address),
     }
 }
@@ -170,8 +172,8 @@ fn peer_address(address: String, remote: IpAddr) -> Option<String> {
 /// Returns an event if the end of a connection suggests that the peer's process has ended. A silent
 /// connection does not.
 ///
-/// Both connections of a peer report it. Otherwise, its last append could arrive after the report,
-/// and would look like a sign of life.
+/// Both connections of a peer report the event. Otherwise, the peer's last `AppendEntries` could
+/// arrive after the report, and would look like a sign of life.
 pub fn disconnected_event(
     named: &raft_net_tcp::ProcessIdentity,
     reason: &CloseReason,
@@ -188,7 +190,7 @@ pub fn disconnected_event(
     })
 }
 
-/// Decodes a frame of a peer. `named` is the identity in the handshake of the connection.
+/// Decodes a peer's frame. `identity` is the identity from the connection's handshake.
 ///
 /// # Errors
 /// The frame is malformed, or its sender does not match the handshake.
@@ -199,8 +201,8 @@ pub fn decode_frame(
     let from = convert::member_from_net(named);
     let message = PeerMessage::decode(frame.kind, frame.body)?;
 
-    // Otherwise, a node could vote in the name of another one. All other messages take their sender
-    // from the handshake, so it cannot be forged in them.
+    // Check the sender, or a node could vote in the name of another node. All other messages take
+    // their sender from the handshake, so it cannot be forged in them.
     if let PeerMessage::Raft(envelope) = &message
         && (envelope.from.member != from || envelope.from.boot.0 != named.boot)
     {

@@ -30,18 +30,18 @@ use self::verification::Process;
 use crate::node_loop::inbox::QueuedPeerEvent;
 use crate::port::handshake::{HandshakePolicy, SharedHandshakePolicy, is_cluster_without_node};
 
-/// More failures of the connection for bulk data are a problem of their own. Fewer may be from an
-/// outage that the main connection has just overcome.
+/// How many failures of the bulk connection are tolerated before the status reports a problem. A
+/// few may remain from an outage that the main connection has just recovered from.
 const BULK_FAILURES_MAX: u64 = 3;
 
-/// How a node connects to others.
+/// The settings, transport and handshake policy with which a node opens connections to other nodes.
 #[derive(Clone)]
 pub(crate) struct Dialer {
     pub(crate) config: raft_net_tcp::NetworkConfig,
     pub(crate) transport: Arc<dyn Transport>,
     pub(crate) handshake: Arc<HandshakePolicy>,
     pub(crate) routes: Arc<Routes>,
-    /// Where the handshakes run.
+    /// The tokio runtime on which the handshakes run.
     pub(crate) runtime: Handle,
 }
 
@@ -60,19 +60,19 @@ impl Dialer {
     }
 }
 
-/// A node that was contacted.
+/// The identity and release that another node has reported in its handshake.
 #[derive(Clone, Debug)]
 pub(crate) struct FoundNode {
     pub(crate) member: MemberId,
     pub(crate) boot: Boot,
     pub(crate) process: Process,
     pub(crate) release: Release,
-    /// Whether its data directory belongs to a cluster already.
+    /// Whether the node's data directory already belongs to a cluster.
     pub(crate) has_cluster: bool,
 }
 
 impl FoundNode {
-    /// The node that has sent this handshake.
+    /// Reads a node's identity and release from its handshake.
     pub(crate) fn of(hello: &raft_net_tcp::Hello) -> Self {
         Self {
             member: convert::member_from_net(&hello.identity),
@@ -92,19 +92,19 @@ pub(crate) struct Peers {
     /// Whether the leader readmits members with new data directories.
     readmits: bool,
     peers: BTreeMap<NodeId, Peer>,
-    /// Addresses in the membership.
+    /// The address of each node, as recorded in the membership.
     addresses: NodeAddresses,
     /// The addresses in the setting `cluster` that replace those in the membership.
     moved: NodeAddresses,
     pub(crate) address_book: AddressBook,
     /// On the leader: the members that are not bound to a data directory yet.
     unstarted: BTreeSet<NodeId>,
-    /// Totals of the connections that this node has closed.
+    /// The traffic totals of the connections that this node has closed.
     closed: BTreeMap<NodeId, Sent>,
-    /// The last connections that [`connected_without_cluster`](Self::connected_without_cluster) has
-    /// seen.
+    /// The last connection to each peer that
+    /// [`connected_without_cluster`](Self::connected_without_cluster) has examined.
     seen: BTreeMap<NodeId, Arc<PeerInfo>>,
-    /// The queue of the node loop, for failures of the connections.
+    /// The node loop's queue, to which connection failures are reported.
     events: mpsc::Sender<QueuedPeerEvent>,
 }
 
@@ -180,8 +180,8 @@ impl Peers {
         Ok(())
     }
 
-    /// Sets the members that are unstarted. A connection from the time before may lead to a removed
-    /// node with the same id, so it is replaced.
+    /// Sets the members that are unstarted. Reconnects to each newly unstarted member, because the
+    /// existing connection may lead to a removed node with the same id.
     pub(crate) fn set_unstarted(
         &mut self,
         nodes: BTreeSet<NodeId>,
@@ -200,7 +200,7 @@ impl Peers {
         self.update(&self.addresses.clone())
     }
 
-    /// The one address at which this node dials a peer.
+    /// Returns the address at which this node dials a peer, after all overrides.
     pub(crate) fn address(&self, node: NodeId) -> Option<&str> {
         let address = self.moved.get(&node).or(self.addresses.get(&node))?;
         Some(self.dialer.routes.override_of(node).unwrap_or(address))
@@ -211,7 +211,8 @@ impl Peers {
         &self.moved
     }
 
-    /// Saves where the host names of the peers lead, for a restart while DNS is down.
+    /// Saves the IP addresses that the peers' host names resolve to, for a restart while DNS is
+    /// down.
     pub(crate) fn save_resolved_names(&self) {
         if !self.dialer.transport.uses_tcp() {
             return;
@@ -232,8 +233,8 @@ impl Peers {
         self.address_book.set_resolved(names);
     }
 
-    /// Uses the saved answer for a peer's host name, if the peer has connected and reports that it
-    /// is still there. Without that sign, a copy of this node would dial the original cluster.
+    /// Uses the saved IP address for a peer's host name, if the peer has connected and reports that
+    /// address. Without that evidence, a copy of this node would dial the original cluster.
     pub(crate) fn restore_resolved_name(&self, node: NodeId, reported_address: &str) {
         if let Some(peer) = self.peers.get(&node)
             && let Some(name) = self.address(node)
@@ -252,7 +253,7 @@ impl Peers {
             .policy(SharedHandshakePolicy(self.dialer.handshake.clone()));
 
         let peer = Peer::spawn(address, dial, Overflow::DropOldest, self.seed ^ node.0)?;
-        // Any node may become the leader, and then sends appends at once.
+        // Any node may become the leader, and then sends `AppendEntries` at once.
         peer.open_bulk();
         tokio::spawn(record_answers(peer.status(), self.dialer.handshake.clone()));
         tokio::spawn(report_failures(
@@ -264,7 +265,7 @@ impl Peers {
         Ok(peer)
     }
 
-    /// Sends a message. The replica tolerates its loss.
+    /// Queues a message for a peer. The message may be lost, which the replica tolerates.
     pub(crate) fn send(&self, to: NodeId, message: &PeerMessage) {
         let Some(peer) = self.peers.get(&to) else {
             return;
@@ -288,24 +289,22 @@ impl Peers {
         }
     }
 
-    /// The traffic to each peer.
+    /// Returns the totals of the traffic sent to each peer.
     pub(crate) fn sent(&self) -> impl Iterator<Item = (NodeId, Sent)> {
         self.peers.iter().map(|(&node, peer)| {
-            // A metric that counts must never decrease, so closed connections still count.
+            // A counter metric must never decrease, so closed connections still count.
             let mut sent = self.closed.get(&node).copied().unwrap_or_default();
             sent.add(peer);
             (node, sent)
         })
     }
 
-    /// The addresses at which nodes are connected.
+    /// Returns the addresses to which this node has an open peer connection.
     pub(crate) fn connected_addresses(&self) -> BTreeSet<String> {
-        let addresses = self.peers.values().filter_map(|peer| {
-            let status = peer.status();
-            let status = status.borrow();
-            Some(status.connected.as_ref()?.address.clone())
-        });
-        addresses.collect()
+        self.peers
+            .values()
+            .filter_map(|peer| Some(peer.status().borrow().connected.as_ref()?.address.clone()))
+            .collect()
     }
 
     /// Nodes that have connected since the last call and belong to no cluster. Each connection
@@ -332,8 +331,8 @@ impl Peers {
         nodes
     }
 
-    /// Describes problems with the nodes for which `matters` is true: a new data directory, another
-    /// address, or no connection. Nodes with the same connection error share a line.
+    /// Describes the problems of the peers for which `is_relevant` is true: a new data directory,
+    /// another address, or no connection. Peers with the same connection error share a line.
     pub(crate) fn problems(
         &self,
         matters: impl Fn(NodeId) -> bool,
@@ -343,7 +342,7 @@ impl Peers {
         let mut problems = Vec::new();
         let mut unreached = BTreeMap::<String, (ProblemKind, Vec<String>)>::new();
         for (node, peer) in self.peers.iter().filter(|(node, _)| matters(**node)) {
-            // One problem for each node, because the first one explains the others.
+            // Report only the first problem of each peer, because it explains the others.
             if let (Some(here), Some(expected)) = (connected_identity(peer), expected(*node))
                 && here.incarnation != expected
             {
@@ -369,7 +368,8 @@ impl Peers {
         problems
     }
 
-    /// Describes a member that answers at a configured address, which the membership lacks.
+    /// Describes a member that is reachable at a configured address that differs from the
+    /// membership's.
     fn describe_moved(&self, node: NodeId, peer: &Peer) -> Option<Problem> {
         connected_identity(peer)?;
         let at = self.moved.get(&node)?;
@@ -389,39 +389,41 @@ impl Peers {
         self.peers.values().filter_map(connected_identity)
     }
 
-    /// A connected member for which `of` is true.
+    /// Returns a connected member that satisfies `predicate`.
     pub(crate) fn connected_member(&self, of: impl Fn(MemberId) -> bool) -> Option<MemberId> {
         self.connected().find(|member| of(*member))
     }
 
-    /// What a node has said about itself, if it is connected.
+    /// Returns the identity and release from a peer's handshake, if the peer is connected.
     pub(crate) fn found(&self, node: NodeId) -> Option<FoundNode> {
-        let status = self.peers.get(&node)?.status();
-        let status = status.borrow();
+        let receiver = self.peers.get(&node)?.status();
+        let status = receiver.borrow();
         Some(FoundNode::of(&status.connected.as_ref()?.hello))
     }
 
-    /// Like [`found`](Self::found), but only if the connection leads to this address, or to the
-    /// configured address that replaces it.
+    /// Like [`connected_node`](Self::connected_node), but only if the connection leads to
+    /// `address`, or to the configured address that replaces it.
     pub(crate) fn found_at(&self, node: NodeId, address: &str) -> Option<FoundNode> {
         let address = self.moved.get(&node).map_or(address, String::as_str);
         let address = self.dialer.routes.override_of(node).unwrap_or(address);
-        let status = self.peers.get(&node)?.status();
-        let status = status.borrow();
+        let receiver = self.peers.get(&node)?.status();
+        let status = receiver.borrow();
         let connected = status.connected.as_ref()?;
         (connected.address == address).then(|| FoundNode::of(&connected.hello))
     }
 
-    /// Whether a node has refused this one, because it belongs to a cluster without this node.
+    /// Whether a peer has refused this node's connection, because its cluster does not contain this
+    /// node.
     pub(crate) fn is_refused_by_cluster(&self) -> bool {
         self.refusing(is_cluster_without_node).next().is_some()
     }
 
-    /// The nodes that have refused the last connection for such a reason.
+    /// Returns the peers that refused the last connection attempt for a reason that `is_reason`
+    /// accepts.
     pub(crate) fn refusing(&self, is_reason: fn(&Refusal) -> bool) -> impl Iterator<Item = NodeId> {
         let refusing = self.peers.iter().filter(move |(_, peer)| {
-            let status = peer.status();
-            let status = status.borrow();
+            let receiver = peer.status();
+            let status = receiver.borrow();
             // The error is kept after a later attempt has succeeded.
             status.connected.is_none()
                 && matches!(
@@ -435,9 +437,9 @@ impl Peers {
         refusing.map(|(node, _)| *node)
     }
 
-    /// Explains why a bootstrap may never finish: another node belongs to a cluster already. If
-    /// that cluster has this node as a member, it tells this node within moments, and this text is
-    /// not shown for long.
+    /// Explains why a bootstrap may never finish: another node already belongs to a cluster. If
+    /// this node is a member of that cluster, it learns so within moments, and the problem
+    /// disappears.
     pub(crate) fn why_bootstrap_waits(&self) -> Option<Problem> {
         let (node, _) = self.peers.iter().find(|(_, peer)| {
             let status = peer.status();
@@ -457,10 +459,12 @@ impl Peers {
         self.peers.get(&member.node).and_then(connected_identity) == Some(member)
     }
 
-    /// Whether TLS keeps this node from connecting to some peer.
+    /// Whether a TLS mismatch prevents the connection to any peer.
     pub(crate) fn has_tls_mismatch(&self) -> bool {
-        let mut errors = self.peers.values().filter_map(connection_error);
-        errors.any(|error| error.kind == ProblemKind::TlsMismatch)
+        self.peers
+            .values()
+            .filter_map(connection_error)
+            .any(|error| error.kind == ProblemKind::TlsMismatch)
     }
 
     /// Describes a member that returned with a new data directory.
@@ -486,7 +490,8 @@ impl Peers {
     }
 }
 
-/// Verifies each process that answers the connection to a peer, until the peer is dropped.
+/// Marks each process that this node connects to at a peer's address as verified, until the peer is
+/// dropped.
 async fn record_answers(mut status: watch::Receiver<PeerStatus>, policy: Arc<HandshakePolicy>) {
     let mut recorded = 0;
     while let Ok(status) = status
@@ -526,7 +531,7 @@ async fn report_failures(
             else => return,
         };
 
-        // If the queue is full, the next failure reports the same.
+        // If the queue is full, drop the event: the next failure reports it again.
         let _ = events.try_send(QueuedPeerEvent {
             event,
             _permit: None,
@@ -550,7 +555,7 @@ fn suggests_peer_is_down(error: &PeerError) -> bool {
     }
 }
 
-/// Whether an address has an IP address instead of a host name.
+/// Whether `address` consists of an IP address and a port, rather than a host name and a port.
 pub(crate) fn is_ip_address(address: &str) -> bool {
     address.parse::<SocketAddr>().is_ok()
 }
@@ -584,8 +589,8 @@ fn connection_error(peer: &Peer) -> Option<Problem> {
 
 /// The identity of a connected peer.
 fn connected_identity(peer: &Peer) -> Option<MemberId> {
-    let status = peer.status();
-    let status = status.borrow();
+    let receiver = peer.status();
+    let status = receiver.borrow();
     let connected = status.connected.as_ref()?;
     Some(convert::member_from_net(&connected.hello.identity))
 }

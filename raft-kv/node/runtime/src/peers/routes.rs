@@ -1,8 +1,8 @@
-//! How a node reaches other members on behalf of clients.
+//! The routes by which a node reaches other members on behalf of clients.
 //!
-//! It connects to the IP address at which its Raft connection is open. So forwarding needs no name
-//! server, and works wherever Raft has found a member. The node's own clients, such as the etcd API,
-//! take the same route as the connections that it [forwards](crate::clients::forwarding).
+//! The node dials the IP address of its open Raft connection. So forwarding needs no DNS, and works
+//! wherever Raft has found a member. The node's own clients, such as the etcd API, take the same
+//! route as the connections that it [forwards](crate::clients::forwarding).
 
 use std::collections::BTreeMap;
 use std::io;
@@ -13,27 +13,28 @@ use raft_core::NodeId;
 use raft_net_tcp::{ConnectError, PeerStatus, Secured, Security, Socket, Transport};
 use tokio::sync::watch;
 
-/// What is at the address of a member.
+/// The node that a member address belongs to: this node, or a peer with its connection status.
 #[derive(Clone)]
 pub(super) enum Destination {
     Here,
     Peer(NodeId, watch::Receiver<PeerStatus>),
 }
 
-/// The way to a member that can be reached now.
+/// The route to a member that is currently reachable.
 pub(crate) enum Route {
     /// The member is this node.
     Here,
-    /// Raft is connected to the member at this address, which needs no lookup.
+    /// Raft is connected to the member at `address`, which needs no DNS lookup.
     Peer { node: NodeId, address: String },
 }
 
-/// The transport of a node, which replaces the addresses of members by their routes.
+/// A wrapper around the node's transport that dials each member by its route.
 pub(crate) struct Routes {
     transport: Arc<dyn Transport>,
-    /// See [`NodeConfig::dial_override`](crate::NodeConfig::dial_override).
+    /// The addresses to dial instead of the members' own, by node id. See
+    /// [`NodeConfig::dial_override`](crate::NodeConfig::dial_override).
     overrides: BTreeMap<u64, String>,
-    /// By the addresses in the membership, and by those that replace them.
+    /// The members, keyed by their addresses in the membership and by the configured replacements.
     members: Mutex<BTreeMap<String, Destination>>,
 }
 
@@ -55,7 +56,8 @@ impl Routes {
         self.overrides.get(&node.0).map(String::as_str)
     }
 
-    /// None if no member has this address, or if Raft is not connected to that member.
+    /// Returns the route to the member at `address`. `None` if no member has that address, or if
+    /// Raft is not connected to the member.
     pub(crate) fn find(&self, address: &str) -> Option<Route> {
         let Destination::Peer(node, status) = self.members().get(address)?.clone() else {
             return Some(Route::Here);
@@ -81,7 +83,7 @@ impl Routes {
         }
     }
 
-    /// Never poisoned, because no code panics while it holds the lock.
+    /// Locks the table of members. The lock is never poisoned, because no holder panics.
     fn members(&self) -> MutexGuard<'_, BTreeMap<String, Destination>> {
         self.members.lock().unwrap_or_else(PoisonError::into_inner)
     }

@@ -1,7 +1,8 @@
-//! Peer verification: a process speaks for a member only if it has answered at the member's address.
+//! Peer verification: a process may act as a member only after this node has reached that process
+//! at the member's address.
 //!
-//! A copy of a data directory has the identity and the certificate of its original, so nothing that
-//! it says can tell the two apart. See `docs/addresses.md`.
+//! A copy of a data directory has the identity and the certificate of its original, so no message
+//! can tell the two apart. See `docs/addresses.md`.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -13,16 +14,17 @@ use tokio::sync::watch;
 
 use super::incoming::decode_frame;
 
-/// How many messages of a connection are held back. Older ones are lost, which Raft tolerates.
+/// How many messages an unverified connection buffers. Older ones are lost, which Raft tolerates.
 const HELD_MESSAGES_MAX: usize = 32;
-/// The size of the largest message that is held back.
+/// The size of the largest message that an unverified connection buffers.
 const HELD_MESSAGE_BYTES_MAX: usize = 64 << 10;
 
-/// One start of a node.
+/// Identifies one run of a node's process, from its start to its exit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Process {
     member: MemberId,
-    /// For releases up to 0.2.0, which have no `id`.
+    /// The boot number, which distinguishes the runs of releases up to 0.2.0, because they send no
+    /// `id`.
     boot: Boot,
     id: Option<u64>,
 }
@@ -32,7 +34,7 @@ impl Process {
         Self { member, boot, id }
     }
 
-    /// The process that has sent this handshake.
+    /// Identifies the process that sent a handshake.
     pub(crate) fn of(hello: &Hello) -> Self {
         Self {
             member: convert::member_from_net(&hello.identity),
@@ -42,19 +44,21 @@ impl Process {
     }
 }
 
-/// For each peer, the last process that has answered at its address.
+/// The verified process of each peer: the last one that this node has reached at the peer's
+/// address.
 #[derive(Debug, Default)]
 pub struct VerifiedPeers(watch::Sender<BTreeMap<NodeId, Process>>);
 
 impl VerifiedPeers {
-    /// Records the handshake that has answered this node's connection to the address of a peer.
+    /// Marks a process as verified, given the handshake that it returned when this node dialed the
+    /// peer's address.
     pub fn record(&self, answer: &Hello) {
         let process = Process::of(answer);
         self.0
             .send_if_modified(|all| all.insert(process.member.node, process) != Some(process));
     }
 
-    /// Whether the sender of this handshake is verified.
+    /// Whether the process that sent `hello` is verified.
     pub fn contains(&self, hello: &Hello) -> bool {
         let process = Process::of(hello);
         self.0.borrow().get(&process.member.node) == Some(&process)
@@ -66,13 +70,13 @@ impl VerifiedPeers {
             .send_modify(|all| all.retain(|node, _| is_peer(node)));
     }
 
-    /// Waits until this process answers at the address of its member.
+    /// Waits until this node has reached `process` at its member's address.
     pub(super) async fn until_verified(&self, process: Process) {
         self.until(process.member.node, |verified| *verified == process)
             .await;
     }
 
-    /// Waits until another process answers at the address of this process's member.
+    /// Waits until this node has reached a different process at the address of `process`'s member.
     pub(super) async fn until_superseded(&self, process: Process) {
         self.until(process.member.node, |verified| *verified != process)
             .await;
@@ -80,14 +84,14 @@ impl VerifiedPeers {
 
     async fn until(&self, node: NodeId, holds: impl Fn(&Process) -> bool) {
         let mut changes = self.0.subscribe();
-        // This cannot fail, because the sender is in `self`.
+        // Waiting cannot fail, because `self` owns the sender.
         let _ = changes
             .wait_for(|all| all.get(&node).is_some_and(&holds))
             .await;
     }
 }
 
-/// An accepted connection whose process is not verified yet. It holds the newest messages back, so
+/// An accepted connection whose process is not verified yet. It buffers the newest messages, so
 /// that a restarted node need not send them again.
 #[derive(Debug)]
 pub struct UnverifiedConnection {
@@ -103,7 +107,7 @@ impl UnverifiedConnection {
         }
     }
 
-    /// Holds the message in a frame back, and returns it as [`PeerEvent::Unverified`].
+    /// Decodes a frame, buffers its message, and returns the message as [`PeerEvent::Unverified`].
     ///
     /// # Errors
     /// See [`decode_frame`].

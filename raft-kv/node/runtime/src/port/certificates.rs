@@ -1,4 +1,4 @@
-//! Reloads the certificates of a node with TLS, and reports what is wrong with them.
+//! Reloads a node's TLS certificates, and reports expiry and reload failures.
 
 use std::net::IpAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -11,15 +11,15 @@ use tracing::{error, info, warn};
 
 /// How often a node looks for new certificates.
 const RELOAD_EVERY: Duration = Duration::from_secs(10);
-/// Between the copies of a key and of its certificate, the two do not match. So a node tries again
-/// after this time before it reports a failure.
+/// The delay before a failed reload is retried and reported. A key and its certificate do not match
+/// while only one of the two files has been copied.
 const RETRY_AFTER: Duration = Duration::from_millis(500);
-/// How often it logs that it cannot use the new ones.
+/// How often a node logs that it cannot use the new certificates.
 const LOG_EVERY: Duration = Duration::from_secs(3600);
 /// How often a node warns that its certificate should have been renewed.
 const WARN_EVERY: Duration = Duration::from_secs(24 * 3600);
 
-/// The files of a node with TLS.
+/// A node's TLS certificate files and the transport that uses them. Tests replace it with a fake.
 pub(super) trait Files: Send + Sync {
     /// Loads new certificates, if there are any. Returns whether there were.
     fn reload(&self) -> Result<bool, String>;
@@ -30,7 +30,8 @@ pub(super) trait Files: Send + Sync {
     /// By when the certificate should have been renewed, as Unix time in seconds.
     fn renewal_deadline(&self) -> Option<u64>;
 
-    /// Why others refuse the certificate, if they do and the clock is right.
+    /// Why peers would reject the certificate, assuming that the local clock is right. `None` if it
+    /// is valid.
     fn refusal(&self) -> Option<String>;
 
     /// How long ago the last connection without TLS was accepted, and from where.
@@ -63,12 +64,12 @@ impl Files for raft_net_tcp::tls::Tls {
     }
 
     fn is_named(&self, host: &str) -> bool {
-        let own = self.own_certificate();
-        own.is_some_and(|certificate| certificate.is_for(host))
+        self.own_certificate()
+            .is_some_and(|certificate| certificate.is_for(host))
     }
 }
 
-/// The certificates in use, and what the node has found out about them.
+/// The certificates in use, with the results of their last check and their last reload.
 pub(super) struct Certificates {
     pub(super) files: Arc<dyn Files>,
     last_check: Mutex<CertificateCheck>,
@@ -80,15 +81,15 @@ pub(super) struct Certificates {
 /// takes too long for each request of a client.
 #[derive(Clone, Debug, Default)]
 struct CertificateCheck {
-    /// As Unix time in seconds.
+    /// When the certificate expires, as Unix time in seconds.
     expiry: Option<u64>,
-    /// As Unix time in seconds.
+    /// By when the certificate should have been renewed, as Unix time in seconds.
     renewal_deadline: Option<u64>,
-    /// Why others refuse the certificate, if they do.
+    /// Why peers would reject the certificate. `None` if it is valid.
     refusal: Option<String>,
 }
 
-/// Why the new certificates are not used.
+/// A failed certificate reload: its error, and when the error was last logged.
 struct Failure {
     why: String,
     logged: Instant,
@@ -126,12 +127,12 @@ impl Certificates {
         self.last_check().renewal_deadline
     }
 
-    /// Why others refuse the node's certificate, if they do.
+    /// Why peers would reject the node's certificate. `None` if it is valid.
     pub(super) fn refusal(&self) -> Option<String> {
         self.last_check().refusal.clone()
     }
 
-    /// Says that the certificate expires soon, if it does.
+    /// Returns a warning if the certificate has reached its renewal deadline.
     pub(super) fn expiry_warning(&self) -> Option<Problem> {
         if days_until(self.renewal_deadline()?) > 0 {
             return None;
@@ -164,7 +165,7 @@ impl Certificates {
 
     /// Loads new certificates, if there are any.
     pub(super) async fn reload(self: Arc<Self>) {
-        // On another thread, because the disk may hang.
+        // Read the files on another thread, because the disk may hang.
         let _ = spawn_blocking(move || self.reload_blocking()).await;
     }
 
@@ -184,7 +185,7 @@ impl Certificates {
                 }
                 *failure = None;
             }
-            // The files are tried again and again, so the error is not logged each time.
+            // The reload is retried periodically, so its error is not logged each time.
             (Err(why), Some(known)) if known.logged.elapsed() < LOG_EVERY => known.why = why,
             (Err(why), _) => {
                 error!("{}", certificates_unused(&why));
@@ -194,10 +195,11 @@ impl Certificates {
         }
     }
 
-    /// Never poisoned, because no code panics while it holds the lock.
+    /// Locks the result of the last check. The lock is never poisoned, because no holder panics.
     fn last_check(&self) -> MutexGuard<'_, CertificateCheck> {
-        let check = self.last_check.lock();
-        check.unwrap_or_else(PoisonError::into_inner)
+        self.last_check
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
     }
 
     fn failure(&self) -> MutexGuard<'_, Option<Failure>> {

@@ -1,4 +1,4 @@
-//! A transport of the program, instead of a port of the node.
+//! `CustomTransport`: runs a node over the application's connections instead of its own port.
 
 use std::io;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -22,7 +22,7 @@ const BACKLOG: usize = 128;
 #[derive(Clone, Debug)]
 pub struct CustomTransport {
     pub(crate) tunnels: Tunnels,
-    /// The queue of the node that was started last.
+    /// The queue for incoming tunnels of the node that was last started with this transport.
     node: Arc<Mutex<Option<mpsc::Sender<Tunnel>>>>,
 }
 
@@ -55,7 +55,8 @@ impl CustomTransport {
         }
     }
 
-    /// Returns the tunnels that are accepted from now on.
+    /// Attaches a node to this transport, and returns the queue of the tunnels accepted from now
+    /// on.
     pub(crate) fn attach(&self) -> Result<mpsc::Receiver<Tunnel>, NodeConfigError> {
         let mut node = self.node();
         if node.as_ref().is_some_and(|node| !node.is_closed()) {
@@ -67,13 +68,13 @@ impl CustomTransport {
         Ok(tunnels)
     }
 
-    /// Never poisoned, because no code panics while it holds the lock.
+    /// Locks the node's queue. The lock is never poisoned, because no holder panics.
     fn node(&self) -> MutexGuard<'_, Option<mpsc::Sender<Tunnel>>> {
         self.node.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-/// Only clones are equal.
+/// Two transports are equal only if one is a clone of the other.
 impl PartialEq for CustomTransport {
     fn eq(&self, other: &Self) -> bool {
         Arc::ptr_eq(&self.node, &other.node)

@@ -28,7 +28,8 @@ const IMPOSSIBLE_BOOT: u16 = 2;
 /// Refusal code: the refusing node belongs to a cluster, and the other node is no member of it.
 const CLUSTER_WITHOUT_NODE: u16 = 3;
 
-/// Refusal code: the token of a client is not known, but it may be valid.
+/// Refusal code: a client's token is unknown, but may be valid, because this node has not caught
+/// up.
 const NOT_CAUGHT_UP: u16 = 4;
 
 /// Refusal code: the two nodes would begin a restored store at different revisions.
@@ -37,10 +38,10 @@ const OTHER_FIRST_REVISION: u16 = 5;
 /// Refusal code: the refusing node belongs to a cluster that has retired the other node's cluster.
 pub(crate) const RETIRED: u16 = 6;
 
-/// Refusal code: another process answers at the address of this member.
+/// Refusal code: another process is verified at the address of the connecting member.
 const NOT_AT_MEMBER_ADDRESS: u16 = 7;
 
-/// What a node says instead of a denial, until it has caught up after its start.
+/// The retryable error message that replaces a denial until the node has caught up after its start.
 pub const MAY_LACK_USERS: &str = "this node has not caught up yet, and may not know your user, token or permissions; try again soon";
 
 /// Whether a refusal says that a cluster exists, and that the refused node is no member of it.
@@ -61,10 +62,11 @@ pub(crate) fn certificate_of_non_member() -> Refusal {
     }
 }
 
-/// Whether a client may send requests now.
+/// A callback that tells whether a client is authenticated, and so may send requests.
 pub type Admits = Box<dyn Fn(&Caller) -> bool + Send + Sync>;
 
-/// The policy, shared by the listener and all outgoing connections of a node.
+/// Decides which nodes and clients may connect, and provides this node's side of the handshake. The
+/// listener and all outgoing connections of a node share it.
 pub struct HandshakePolicy {
     /// The release that this node runs.
     release: Release,
@@ -107,12 +109,12 @@ impl HandshakePolicy {
         }
     }
 
-    /// Sets which clients may send requests. With a valid token, they need no certificate.
+    /// Sets the check that authenticates clients. A client with a valid token needs no certificate.
     pub fn with_clients(self, admits: Admits) -> Self {
         Self { admits, ..self }
     }
 
-    /// Sets what answers [`may_lack_users`](Self::may_lack_users).
+    /// Sets the callback behind [`may_lack_users`](Self::may_lack_users).
     pub fn with_catch_up(self, may_lack_users: Box<dyn Fn() -> bool + Send + Sync>) -> Self {
         Self {
             may_lack_users,
@@ -137,8 +139,8 @@ impl HandshakePolicy {
         }
     }
 
-    /// Whether a client that is not admitted may be valid, because this node has not caught up.
-    /// Ask this first.
+    /// Whether a rejected client may still be valid, because this node has not caught up. Call this
+    /// before checking the client.
     pub fn may_lack_users(&self) -> bool {
         (self.may_lack_users)()
     }
@@ -170,18 +172,18 @@ impl HandshakePolicy {
         }
     }
 
-    /// The process of this node.
+    /// Returns the identity of this node's own process.
     pub(crate) fn process(&self) -> Process {
         let identity = self.state().identity;
         Process::new(identity.member, identity.boot, Some(self.process_id))
     }
 
-    /// The processes that speak for the other members.
+    /// Returns the verified processes of the other members.
     pub fn verified(&self) -> &VerifiedPeers {
         &self.verified
     }
 
-    /// Sets the address that later handshakes contain.
+    /// Sets the address that this node advertises in its handshakes.
     pub fn announce(&self, address: String) {
         self.state().address = address;
     }
@@ -203,7 +205,7 @@ impl HandshakePolicy {
         hosts.any(|(known, _)| known.eq_ignore_ascii_case(host))
     }
 
-    /// Never poisoned, because no code panics while it holds the lock.
+    /// Locks the policy's mutable state. The lock is never poisoned, because no holder panics.
     fn state(&self) -> MutexGuard<'_, PolicyState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -218,7 +220,7 @@ impl fmt::Debug for HandshakePolicy {
     }
 }
 
-/// The policy as a [`Policy`] that can be cloned.
+/// A shared [`HandshakePolicy`] that implements the transport's [`Policy`] trait.
 #[derive(Clone, Debug)]
 pub struct SharedHandshakePolicy(pub std::sync::Arc<HandshakePolicy>);
 
@@ -228,7 +230,7 @@ impl Policy for SharedHandshakePolicy {
         let forwarded = ForwardRequest::decode(&remote.application);
         let hello = forwarded
             .as_ref()
-            .map_or(&remote.application, |it| &it.hello);
+            .map_or(&remote.application, |request| &request.hello);
         let token = decode_hello(hello).ok();
 
         let message = match token.and_then(|(_, token)| token) {
@@ -280,8 +282,8 @@ impl Policy for SharedHandshakePolicy {
         // lag behind, and not know the current leader yet (thesis §4.2.3).
         let same_cluster = ours.has_cluster() && ours.cluster == remote.identity.cluster;
         let known = state.members.is_empty() || state.members.contains_key(&member.node);
-        // This node belongs to no cluster. Perhaps it has lost its data directory. Then a member of
-        // its old cluster must be able to report that.
+        // A node without a cluster may have lost its data directory. A member of its old cluster
+        // must be able to connect and tell it so.
         let lists_this_node = !ours.has_cluster()
             && remote.identity.has_cluster()
             && remote.expected_node == Some(state.identity.member.node.0);
@@ -395,8 +397,8 @@ mod tests {
     fn without_a_certificate_a_client_needs_a_valid_token() {
         let valid = Token::generate("web").unwrap();
         let known = valid.hash();
-        let policy = HandshakePolicy::new(identity(OURS, 1, 1), Release::default(), 1);
-        let policy = policy.with_clients(Box::new(move |caller| caller.token == Some(known)));
+        let policy = HandshakePolicy::new(identity(OURS, 1, 1), Release::default(), 1)
+            .with_clients(Box::new(move |caller| caller.token == Some(known)));
         let policy = SharedHandshakePolicy(std::sync::Arc::new(policy));
         let admits = |application| {
             let hello = hello(Role::Client, identity(OURS, 0, 0), application);

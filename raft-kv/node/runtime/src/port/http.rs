@@ -1,4 +1,4 @@
-//! Where an HTTP server is attached to the port of a node.
+//! The interface for attaching an HTTP server to a node's port.
 
 use std::convert::Infallible;
 use std::net::SocketAddr;
@@ -16,28 +16,28 @@ use crate::config::NodeConfig;
 use crate::monitoring::{Liveness, SendRequest};
 use crate::service::Service;
 
-/// Starts an HTTP server. It ends when [`HttpPort::connections`] is closed and its requests are
-/// answered. Then it drops the sender of the returned channel.
+/// A function that starts an HTTP server. The server ends when [`HttpPort::connections`] is closed
+/// and its requests have completed. Then it drops the sender of the returned channel.
 pub type ServeHttp<S> = Box<dyn FnOnce(HttpPort<S>) -> oneshot::Receiver<Infallible> + Send>;
 
-/// What an HTTP server gets of its node.
+/// The connections and handles that a node provides to its HTTP server.
 pub struct HttpPort<S: Service> {
     /// The connections that speak HTTP. They belong to `runtime`.
     pub connections: mpsc::Receiver<Secured>,
     pub config: NodeConfig,
-    /// Where the node listens.
+    /// The address on which the node listens.
     pub local_addr: SocketAddr,
-    /// The limit on the connections of the node's own clients.
+    /// The limit on the number of client connections that use the native protocol.
     pub client_connections_max: usize,
     pub handshake: Arc<HandshakePolicy>,
     pub forwarding: ForwardingCheck,
     pub security: Arc<NodeSecurity>,
     pub liveness: Arc<Liveness>,
-    /// The thread of the handshakes, which neither the node loop nor clients keep busy.
+    /// The runtime of the handshake thread, which neither the node loop nor clients keep busy.
     pub runtime: runtime::Handle,
-    /// Asks the node loop.
+    /// Sends monitoring requests to the node loop.
     pub send: SendRequest,
-    /// Makes clients in this process.
+    /// Creates in-process clients of the node.
     pub clients: LocalClients<S>,
     /// Becomes true when a graceful stop begins. The node then keeps working until all receivers
     /// are dropped, for a few seconds at most. A request subscribes if it has to clean up.

@@ -16,15 +16,15 @@ use crate::launch::StartError;
 use crate::peers::Dialer;
 use crate::system;
 
-/// Limit on the connections that wait in the kernel.
+/// Limit on the connections that wait in the kernel's accept queue.
 const BACKLOG: u32 = 1024;
 
-/// In `/etc/hosts`, Debian and Ubuntu give the name of a machine this loopback address.
+/// The loopback address that Debian and Ubuntu give the machine's host name in `/etc/hosts`.
 const DEBIAN_HOST_ADDRESS: Ipv4Addr = Ipv4Addr::new(127, 0, 1, 1);
 
-/// Where the connections of a node will come from.
+/// The source of a node's incoming connections: its own socket, or the application's transport.
 pub(crate) enum Source {
-    /// See [`bind`].
+    /// A socket that is bound but not listening yet, or the error from [`bind`].
     Socket(io::Result<TcpSocket>),
     Program(CustomTransport),
 }
@@ -37,7 +37,7 @@ impl Source {
         }
     }
 
-    /// Starts to take connections. `http` gets those of a socket that speak HTTP.
+    /// Starts to accept connections. With a socket, HTTP connections are sent to `http`.
     pub(crate) fn listen(
         self,
         config: &NodeConfig,
@@ -63,14 +63,14 @@ impl Source {
     }
 }
 
-/// The addresses on which a node may listen. An error means that its name cannot be resolved.
-/// [`listen`] reports that, after any problem with the data directory.
+/// The addresses on which a node may listen, or the error from resolving its host name. [`listen`]
+/// reports that error, after any problem with the data directory.
 pub(crate) type ListenAddresses = io::Result<Vec<SocketAddr>>;
 
 /// Resolves `listen`, and leaves out the addresses that the settings do not allow.
 ///
 /// # Errors
-/// Others can reach each of the addresses, and there is no TLS.
+/// Fails if other machines can reach all of the addresses, and the node has no TLS.
 pub(crate) async fn listen_addresses(
     config: &NodeConfig,
 ) -> Result<ListenAddresses, NodeConfigError> {
@@ -84,7 +84,7 @@ pub(crate) async fn listen_addresses(
 
     let may_expose = config.tls_dir.is_some() || config.insecure;
     // `::ffff:127.0.0.1` is a loopback address, too.
-    let is_allowed = |it: &SocketAddr| may_expose || it.ip().to_canonical().is_loopback();
+    let is_allowed = |address: &SocketAddr| may_expose || address.ip().to_canonical().is_loopback();
     let (allowed, exposed): (Vec<_>, Vec<_>) = found.partition(is_allowed);
     match exposed.first() {
         Some(&address) if allowed.is_empty() => Err(NodeConfigError::Exposed(address)),
@@ -162,8 +162,10 @@ fn listen(
     )?;
 
     // With port 0, only the listener knows the real port.
-    let address = config.advertise.clone();
-    let address = address.unwrap_or_else(|| listener.local_addr().to_string());
+    let address = config
+        .advertise
+        .clone()
+        .unwrap_or_else(|| listener.local_addr().to_string());
     dialer.handshake.announce(address);
     Ok(listener)
 }

@@ -1,5 +1,5 @@
-//! The one port of a node. Messages of other nodes become events of the node loop, and clients are
-//! passed to [`clients`](crate::clients).
+//! The node's single listening port, which peers and clients share. Peer messages become events of
+//! the node loop, and client connections are passed to [`clients`](crate::clients).
 
 mod certificates;
 pub(crate) mod custom;
@@ -28,15 +28,15 @@ use crate::threads::runtime::RuntimeThread;
 use handshake::HandshakePolicy;
 use security::NodeSecurity;
 
-/// The open port of a node.
+/// A node's listening port, with the tasks that accept connections and reload certificates.
 pub(crate) struct Port {
-    /// Accepts connections while `accepts` is there, and then closes the socket.
+    /// The task that accepts connections. It closes the socket when `accept_guard` is dropped.
     acceptor: JoinHandle<()>,
     accepts: Option<oneshot::Sender<Infallible>>,
     pub connections: Arc<Connections>,
-    /// Returns an error when the HTTP server has ended. It ends after the acceptor.
+    /// A channel that closes when the HTTP server has ended, which happens after the acceptor ends.
     http_ended: Option<oneshot::Receiver<Infallible>>,
-    /// The task that looks for new certificates. Dropping this ends it.
+    /// The task that reloads the certificates. Dropping the set aborts the task.
     _reloads: JoinSet<()>,
     _handshakes: Option<Arc<RuntimeThread>>,
     pub security: Arc<NodeSecurity>,
@@ -67,7 +67,8 @@ impl Port {
             connections.clone(),
         );
 
-        // Not on the thread of the node loop, which must not wait for files or certificates.
+        // Reload on the handshake thread, because the node loop must not wait for files or
+        // certificates.
         let mut reloads = JoinSet::new();
         if let Some(thread) = &handshakes
             && let Some(certificates) = &security.certificates
@@ -87,12 +88,12 @@ impl Port {
         }
     }
 
-    /// Takes no new connections, and ends the pending handshakes.
+    /// Stops accepting connections, and aborts the pending handshakes.
     pub(crate) fn stop_accepting(&mut self) {
         self.accepts = None;
     }
 
-    /// Waits until the address is free, and the HTTP requests in progress are answered. Call it
+    /// Waits until the address is free, and the HTTP requests in progress have completed. Call it
     /// after [`stop_accepting`](Self::stop_accepting).
     pub(crate) async fn closed(self) {
         let _ = self.acceptor.await;
@@ -101,7 +102,7 @@ impl Port {
         }
     }
 
-    /// What an operator has to do about the security of connections.
+    /// Returns the problems with TLS and authentication that need an operator's attention.
     pub(crate) fn problems(&self) -> impl Iterator<Item = Problem> {
         self.security.problems(self.connections.plain())
     }
@@ -125,7 +126,7 @@ async fn accept<S: Service>(
         };
 
         if let Some(notice) = RetirementNotice::of(&link) {
-            // This fails only if the node has stopped.
+            // Sending fails only if the node has stopped.
             let _ = inbox.local.send(LocalEvent::Retirement(notice));
             continue;
         }
@@ -135,8 +136,8 @@ async fn accept<S: Service>(
         let sender = link.sender.clone();
 
         match link.hello.role {
-            // A node may not know of its removal yet. A denial would be final for the valid users
-            // whose requests it passes on. After a closed connection, they try again.
+            // A removed node may still forward the requests of valid users. A denial would be final
+            // for those users, so close the connection instead, which makes them retry.
             Role::Client if security.is_non_member_acting_for_user(&link) => {
                 sender.close_with(handshake::certificate_of_non_member());
             }
@@ -164,8 +165,8 @@ async fn accept<S: Service>(
                     tokio::select! {
                         () = serve_peer(link, policy.verified(), peers, &received) => {}
                         () = close_when(outdated, sender) => {}
-                        // The node has stopped, but the process may go on. The peer has to notice
-                        // it, also if it sends no messages.
+                        // The node has stopped, but its process may keep running. Close the
+                        // connection, so that even an idle peer notices.
                         () = node.closed() => {}
                     }
                     drop(open);
@@ -175,7 +176,7 @@ async fn accept<S: Service>(
     }
 }
 
-/// Closes a connection when it is outdated. The other side connects again at once. Never returns.
+/// Closes a connection when `outdated` completes. The other side reconnects at once. Never returns.
 async fn close_when(outdated: impl Future<Output = ()>, sender: Sender) {
     outdated.await;
     sender.close();
@@ -183,9 +184,10 @@ async fn close_when(outdated: impl Future<Output = ()>, sender: Sender) {
 }
 
 /// Limit on the number of nodes whose received bytes are counted. Former members may connect too,
-/// so nothing else limits it.
+/// so the membership does not bound that number.
 const NODES_MAX: usize = 64;
 
+/// Counts the open incoming connections, and the bytes received from each node.
 #[derive(Debug, Default)]
 pub(crate) struct Connections {
     // Each open connection holds a clone, so the reference counts are the numbers of connections.
@@ -228,7 +230,7 @@ impl Connections {
     fn received_from(&self, node: u64) -> Arc<AtomicU64> {
         let mut received = self.received();
         if received.len() >= NODES_MAX {
-            // Most of those without a connection are former members.
+            // Drop the counters of disconnected nodes, most of which are former members.
             received.retain(|_, counter| Arc::strong_count(counter) > 1);
         }
 
@@ -247,7 +249,7 @@ impl Connections {
             .map_or(0, |bytes| bytes.load(Ordering::Relaxed))
     }
 
-    /// Never poisoned, because no code panics while it holds the lock.
+    /// Locks the counters of received bytes. The lock is never poisoned, because no holder panics.
     fn received(&self) -> MutexGuard<'_, BTreeMap<u64, Arc<AtomicU64>>> {
         self.received.lock().unwrap_or_else(PoisonError::into_inner)
     }

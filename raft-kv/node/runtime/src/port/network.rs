@@ -1,4 +1,4 @@
-//! Derives the settings of the network from those of the node.
+//! Derives the network's timeouts and connection limits from the node's configuration.
 
 use std::time::Duration;
 
@@ -7,11 +7,11 @@ use raft_node_protocol::wire::CLIENT_FRAME_BYTES_MAX;
 use crate::config::NodeConfig;
 use crate::system;
 
-/// The number of files that connections leave to the rest of the node. A log that cannot open a
-/// file stops it.
+/// The number of file descriptors that sockets must leave to the rest of the node. The node stops
+/// if its log cannot open a file.
 const FILES_RESERVED: u64 = 200;
 
-/// Network settings for a node. Its backend keeps at most `open_files` files open.
+/// Returns the network settings for a node whose backend keeps at most `open_files` files open.
 pub(crate) fn network_with(config: &NodeConfig, open_files: u64) -> raft_net_tcp::NetworkConfig {
     let mut net = network(config.election_timeout, config.heartbeat);
     let open_files_max = system::open_files_max().unwrap_or(1 << 20);
@@ -20,8 +20,8 @@ pub(crate) fn network_with(config: &NodeConfig, open_files: u64) -> raft_net_tcp
     net
 }
 
-/// Adapts the limits on connections to that on open files. Clients, those of HTTP, which have the
-/// same limit, and handshakes together leave room for the other nodes.
+/// Fits the connection limits to the limit on open files. Native clients, HTTP clients (which have
+/// the same limit) and pending handshakes together leave capacity for peers.
 fn limit_sockets(net: &mut raft_net_tcp::NetworkConfig, open_files_max: u64) {
     let sockets = open_files_max.saturating_sub(FILES_RESERVED);
     let sockets = usize::try_from(sockets).unwrap_or(usize::MAX).max(64);
@@ -30,12 +30,13 @@ fn limit_sockets(net: &mut raft_net_tcp::NetworkConfig, open_files_max: u64) {
     net.pending_handshakes_max = net.pending_handshakes_max.min(sockets / 8);
 }
 
-/// Network settings that fit the node's times. A silent connection is closed after two election
-/// timeouts, and a peer that returns is found within two heartbeat intervals.
+/// Returns network settings that fit the Raft timeouts. A silent connection is closed after two
+/// election timeouts, and a peer that returns is found within two heartbeat intervals.
 pub fn network(election_timeout: Duration, heartbeat: Duration) -> raft_net_tcp::NetworkConfig {
     let mut net = raft_net_tcp::NetworkConfig::default();
 
-    // On a full link, TCP may have to repeat a packet several times. Failover does not wait for this.
+    // On a saturated link, TCP may have to retransmit a packet several times. Failover does not
+    // wait for this timeout.
     let silence = election_timeout * 2;
     for role in [&mut net.peer, &mut net.bulk] {
         role.silence_timeout = silence;
@@ -43,9 +44,9 @@ pub fn network(election_timeout: Duration, heartbeat: Duration) -> raft_net_tcp:
     }
 
     net.client.frame_bytes_max = CLIENT_FRAME_BYTES_MAX;
-    // There may be thousands of clients that do not read.
+    // Keep the send queue small, because there may be thousands of clients that do not read.
     net.client.send_queue_bytes = 1 << 20;
-    // A connection processes all requests in this queue before others get a turn.
+    // A connection processes all requests in its receive queue before it yields to others.
     net.client.receive_queue_bytes = 64 << 10;
 
     let soon = (heartbeat * 2).max(Duration::from_millis(20));

@@ -1,5 +1,5 @@
-//! How a node secures its connections: with the certificates in a directory, by the transport of
-//! its program, or not at all.
+//! How a node secures its connections: with the TLS certificates in a directory, by the
+//! application's custom transport, or not at all.
 
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
@@ -24,8 +24,8 @@ const NEEDS_TLS: &str = "authentication is enabled, so nobody can connect withou
     if authentication was disabled while the node was stopped, remove the file access-closed from \
     its data directory";
 
-/// The file in the data directory that exists while access is closed. After a start, the node may
-/// not know the closing yet, because its snapshot may be older.
+/// The marker file in the data directory that exists while authentication is enabled. After a
+/// start, the node may not know that otherwise, because its snapshot may be older.
 const CLOSED_FILE: &str = "access-closed";
 
 /// How often a node logs that it ignores the common name of a client.
@@ -33,36 +33,39 @@ const LOG_EVERY: Duration = Duration::from_secs(600);
 
 const MIGRATES_IN_VAIN: &str = "the migration to TLS has no effect while authentication is enabled";
 
-/// The transport of a node.
+/// The security of a node's connections: its transport, its certificates, and whether TLS is
+/// required.
 pub struct NodeSecurity {
     pub transport: Arc<dyn Transport>,
-    /// None without TLS.
+    /// The node's TLS certificates. `None` without TLS.
     pub(super) certificates: Option<Arc<Certificates>>,
     /// Whether the settings allow connections without TLS.
     allows_plain: bool,
-    /// See [`NodeConfig::common_name_users`].
+    /// Whether a certificate's common name identifies a user. See
+    /// [`NodeConfig::common_name_users`].
     trusts_common_names: bool,
     /// When the node has last logged that it ignores a common name.
     common_name_logged: Mutex<Option<Instant>>,
-    /// Whether access is closed. Then only health checks work without TLS.
+    /// Whether authentication is enabled. If so, only health checks work without TLS.
     closed: watch::Sender<bool>,
     /// The newest membership that contains this node, once it knows one.
     members: watch::Sender<Option<Membership>>,
-    /// See [`CLOSED_FILE`].
+    /// Records on disk whether authentication is enabled. See [`AUTH_ENABLED_FILE`].
     closed_file: Arc<MarkerFile>,
     advisor: Advisor,
 }
 
 impl NodeSecurity {
-    /// Loads the certificates, if the settings name any. `http` names the versions of HTTP that the
-    /// node offers with TLS.
+    /// Loads the certificates, if the settings name any. `http_versions` names the versions of HTTP
+    /// that the node offers with TLS.
     pub fn load(
         config: &NodeConfig,
         http: &'static [&'static str],
     ) -> Result<Self, NodeConfigError> {
         if let Some(custom) = &config.transport {
             let tunnels: Arc<dyn Transport> = Arc::new(custom.tunnels.clone());
-            // No tunnel is without a proof, so none has to be refused while access is closed.
+            // Every tunnel is authenticated, so none has to be refused when authentication is
+            // enabled.
             return Ok(Self {
                 transport: tunnels.clone(),
                 ..Self::new(tunnels, None, config, false)
@@ -81,7 +84,7 @@ impl NodeSecurity {
         config: &NodeConfig,
         allows_plain: bool,
     ) -> Self {
-        // Until the node has caught up, it goes by the state at its last stop.
+        // Until the node has caught up, it uses the authentication state from its last stop.
         let closed_file = MarkerFile::open(&config.data_dir, CLOSED_FILE);
         let closed = watch::Sender::new(closed_file.is_set());
 
@@ -131,12 +134,12 @@ impl NodeSecurity {
         ))
     }
 
-    /// Whether connections can prove who is at the other side, by certificates or by tunnels.
+    /// Whether the transport can authenticate the other side, by certificates or by tunnels.
     pub fn authenticates(&self) -> bool {
         self.certificates.is_some() || !self.transport.uses_tcp()
     }
 
-    /// Whether access is closed.
+    /// Whether authentication is enabled.
     pub fn is_closed(&self) -> bool {
         *self.closed.borrow()
     }
@@ -146,16 +149,17 @@ impl NodeSecurity {
         self.allows_plain
     }
 
-    /// Whether connections without TLS are possible.
+    /// Whether the node currently accepts connections without TLS: the settings allow them, and
+    /// authentication is disabled.
     pub fn takes_plain(&self) -> bool {
         self.allows_plain && !self.is_closed()
     }
 
-    /// Notes whether access is closed. If so, connections without TLS end.
+    /// Records whether authentication is enabled. Enabling it ends all connections without TLS.
     pub fn set_closed(&self, closed: bool, disk: &WatchedFiles) {
         self.closed_file.set(closed, disk);
 
-        // This is called after each round, but access is rarely closed or opened.
+        // The node loop calls this after each round, but the setting rarely changes.
         if closed == self.is_closed() {
             return;
         }
@@ -165,10 +169,10 @@ impl NodeSecurity {
         self.closed.send_replace(closed);
     }
 
-    /// Notes the members, if node `me` is one of them. Their certificates are good for clients,
-    /// too.
+    /// Records the membership, if it contains `me`. The members' certificates are also valid for
+    /// client connections.
     pub fn set_members(&self, me: MemberId, members: &Membership) {
-        // A node that joins still applies the memberships from before.
+        // A joining node replays memberships from before it was added.
         if !members.contains(me) {
             return;
         }
@@ -189,8 +193,8 @@ impl NodeSecurity {
         Some(node)
     }
 
-    /// How the connection of a client is secured. The certificate of a node that is not a member
-    /// proves nothing. A common name counts only if the settings say so.
+    /// Removes the credentials that this node does not trust from a client's connection: the
+    /// certificate of a non-member node, and a common name unless the settings allow it.
     pub fn of_client(&self, mut security: Security) -> Security {
         if is_other_node(&self.members.borrow(), &security) {
             security.certificate = None;
@@ -220,8 +224,10 @@ impl NodeSecurity {
             return;
         }
 
-        let logged = self.common_name_logged.lock();
-        let mut logged = logged.unwrap_or_else(PoisonError::into_inner);
+        let mut logged = self
+            .common_name_logged
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
         if logged.is_none_or(|at| at.elapsed() >= LOG_EVERY) {
             *logged = Some(Instant::now());
             let problem = ProblemKind::CommonNameIgnored.with_text(format!(
@@ -231,10 +237,10 @@ impl NodeSecurity {
         }
     }
 
-    /// Waits until a client is a node that is not a member any more.
+    /// Waits until the client's certificate belongs to a node that is no longer a member.
     pub async fn removed(&self, client: &Security) {
         let mut members = self.members.subscribe();
-        // This cannot fail, because the sender is in `self`.
+        // Waiting cannot fail, because `self` owns the sender.
         let _ = members.wait_for(|now| is_other_node(now, client)).await;
     }
 
@@ -247,7 +253,7 @@ impl NodeSecurity {
         }
     }
 
-    /// Waits until access is closed. Never returns if it is closed already.
+    /// Waits until authentication changes to enabled. Keeps waiting if it is already enabled.
     pub async fn closes(&self) {
         let mut closed = self.closed.subscribe();
         while closed.changed().await.is_ok() {
@@ -259,8 +265,9 @@ impl NodeSecurity {
 
     /// Whether the node has a certificate for a host name.
     pub fn is_named(&self, host: &str) -> bool {
-        let certificates = self.certificates.as_ref();
-        certificates.is_some_and(|it| it.files.is_named(host))
+        self.certificates
+            .as_ref()
+            .is_some_and(|certificates| certificates.files.is_named(host))
     }
 
     /// Checks the node's own certificate. Call it once a second, because the clock may change.
@@ -282,7 +289,7 @@ impl NodeSecurity {
 
     /// Why clients cannot connect, if they cannot. They may be able to use other nodes.
     ///
-    /// If the clock is wrong, the node's own certificate seems invalid, too. Then the node refuses
+    /// If the clock is wrong, the node's own certificate seems invalid too. The node then rejects
     /// the certificates of clients.
     pub fn unusable(&self) -> Option<Problem> {
         let (kind, why) = match &self.certificates {
@@ -295,7 +302,7 @@ impl NodeSecurity {
         Some(kind.with_text(format!("clients cannot connect to this node: {why}")))
     }
 
-    /// Logs who can connect to this node.
+    /// Logs whether this node's connections are encrypted and authenticated.
     pub fn log(&self, listen: SocketAddr) {
         if !self.transport.uses_tcp() {
             return info!("the application opens, accepts and secures all connections");
@@ -326,14 +333,15 @@ impl NodeSecurity {
         }
     }
 
-    /// Whether new certificates are there that cannot be used.
+    /// Whether new certificate files exist that could not be loaded.
     pub fn has_unused_certificates(&self) -> bool {
-        let certificates = self.certificates.as_ref();
-        certificates.is_some_and(|it| it.reload_problem().is_some())
+        self.certificates
+            .as_ref()
+            .is_some_and(|certificates| certificates.reload_problem().is_some())
     }
 
-    /// What an operator has to do, for the status. `plain` is the number of connections without
-    /// TLS.
+    /// Returns the problems with TLS and certificates, for the status. `plaintext_connections` is
+    /// the number of open connections without TLS.
     pub fn problems(&self, plain: u64) -> impl Iterator<Item = Problem> {
         let mut problems = Vec::from_iter(self.unusable());
         let is_usable = problems.is_empty();
@@ -351,7 +359,7 @@ impl NodeSecurity {
             problems.push(ProblemKind::TlsMigration.with_text(text));
         }
 
-        // If the certificate has expired already, `unusable` says so.
+        // If the certificate has already expired, `unusable_reason` reports that.
         if is_usable {
             problems.extend(certificates.expiry_warning());
         }
@@ -359,7 +367,7 @@ impl NodeSecurity {
     }
 }
 
-/// Whether access was closed when the node with this data directory was stopped.
+/// Whether authentication was enabled when the node with this data directory last stopped.
 pub(crate) fn was_closed(data_dir: &Path) -> bool {
     data_dir.join(CLOSED_FILE).exists()
 }
@@ -373,8 +381,8 @@ impl fmt::Debug for NodeSecurity {
     }
 }
 
-/// Says who still uses no TLS. `open` is the number of open connections of nodes and clients. Other
-/// programs, and clients that connect for a moment, show only in `last`.
+/// Describes the remaining connections without TLS during a migration. `open` counts the open
+/// connections of nodes and clients. Other tools, and short-lived clients, show only in `last`.
 fn migration(open: u64, last: Option<(Duration, IpAddr)>) -> String {
     let open = match open {
         0 => "no connection without TLS is open".to_owned(),
@@ -447,7 +455,8 @@ mod tests {
         }
     }
 
-    /// Otherwise, clients who ask for the status again and again would stop the node loop.
+    /// A certificate check is slow, so clients that poll the status could otherwise stall the node
+    /// loop.
     #[test]
     fn a_report_does_not_check_the_certificate_again() {
         let config = NodeConfig::joining(1, "", "");

@@ -1,4 +1,4 @@
-//! Shares the result of slow work, so that many requests cause no more of it than one.
+//! Caches the result of a slow async computation, so that concurrent requests share one run.
 
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
@@ -7,16 +7,16 @@ use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-/// A value that several callers share while it is new enough.
+/// An asynchronously computed value that callers share until it expires.
 #[derive(Debug)]
 pub struct Cached<T> {
     fresh: Duration,
-    /// When the last value was begun, and the value as soon as there is one.
+    /// When the last computation began, and the channel that receives its result.
     last: Mutex<Option<(Instant, watch::Receiver<Option<T>>)>>,
 }
 
 impl<T: Clone + Send + Sync + 'static> Cached<T> {
-    /// `fresh` is how long a value is shared.
+    /// Creates an empty cache whose values expire `ttl` after their computation began.
     pub fn new(fresh: Duration) -> Self {
         Self {
             fresh,
@@ -24,21 +24,21 @@ impl<T: Clone + Send + Sync + 'static> Cached<T> {
         }
     }
 
-    /// The value, which `make` makes in a task of its own if there is no new one. So `make` runs
-    /// at most once in this time, also if callers do not wait for its result. None if the runtime
-    /// has ended.
+    /// Returns the cached value, or computes it with `make` in a separate task if it has expired.
+    /// So `make` runs at most once per `ttl`, even if callers cancel their wait. Returns `None` if
+    /// the runtime has shut down.
     pub async fn get<F>(&self, runtime: Handle, make: impl FnOnce() -> F) -> Option<T>
     where
         F: Future<Output = T> + Send + 'static,
     {
         let mut value = {
-            // Never poisoned, because no code panics while it holds the lock.
+            // The mutex is never poisoned, because no code panics while holding it.
             let mut last = self.last.lock().unwrap_or_else(PoisonError::into_inner);
             let usable = last
                 .take()
                 .filter(|(begun, value)| match value.has_changed() {
-                    // The task is still making the value. Wait for it instead of starting another
-                    // one.
+                    // The value is still being computed. Wait for that task instead of starting
+                    // another.
                     Ok(_) => true,
                     Err(_) => value.borrow().is_some() && begun.elapsed() < self.fresh,
                 });
@@ -66,7 +66,7 @@ mod tests {
 
     use super::*;
 
-    /// A client can cancel its requests as fast as it sends them.
+    /// A client can cancel requests as fast as it sends them, which must not multiply the work.
     #[tokio::test(start_paused = true)]
     async fn callers_that_leave_cause_no_more_work() {
         let made = Arc::new(AtomicUsize::new(0));

@@ -1,4 +1,5 @@
-//! The threads that check the files of a running node. The node loop decides when.
+//! The threads that scrub the files of a running node, and check that they still exist. The node
+//! loop schedules both.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -16,16 +17,16 @@ use super::on_demand::OnDemandThread;
 use super::spawn_thread;
 use crate::node_loop::inbox::{CheckEvent, LocalEvent, LocalQueue};
 
-/// The order for a check. It ends the one in progress.
+/// A request to start a scrub, which cancels the scrub in progress.
 pub(crate) struct CheckJob<T: Backend> {
     pub(crate) number: u64,
-    /// The check reads at most this many MiB a second.
+    /// The scrub's rate limit, in MiB per second.
     pub(crate) mib_per_second: u32,
     pub(crate) expected: ExpectedFiles<T>,
 }
 
-/// Checks that the files are still there. Each check has a thread of its own, because it is short,
-/// and an idle node does one every few seconds.
+/// Checks that the node's files still exist. Each check spawns a short-lived thread, because an
+/// idle node runs only one check every few seconds.
 pub(crate) struct NameChecks<T: BackendFiles> {
     node: NodeFiles<T>,
     dir: Arc<OpenedDirectory>,
@@ -47,7 +48,7 @@ impl<T: BackendFiles> NameChecks<T> {
         }
     }
 
-    /// Starts a check, unless the last one still waits for the disk.
+    /// Starts a check for missing files, unless the previous one is still blocked on the disk.
     pub(crate) fn start(&mut self, expected: ExpectedFiles<T::Backend>) {
         if self.last.as_ref().is_some_and(|last| !last.is_finished()) {
             return;
@@ -58,8 +59,10 @@ impl<T: BackendFiles> NameChecks<T> {
         let events = self.events.clone();
         let check = move || {
             ThreadRole::Check.assume();
-            // This fails only if the node has stopped.
-            let report = |event| drop(events.send(event));
+            // Sending fails only if the node has stopped.
+            let report = |event| {
+                let _ = events.send(event);
+            };
             let checked = node.check_names(&dir, &expected, |finding| report(event_of(finding)));
             if let Err(DirectoryLost(path)) = checked {
                 report(LocalEvent::Disk(DiskEvent::DirectoryLost(path)));
@@ -78,7 +81,7 @@ fn event_of<T: Backend>(finding: Finding) -> LocalEvent<T> {
     }
 }
 
-/// The thread that reads all files.
+/// Creates the on-demand thread that scrubs all files.
 pub(crate) fn file_checks<T: BackendFiles>(
     node: NodeFiles<T>,
     dir: PathBuf,
@@ -105,14 +108,14 @@ pub(crate) fn file_checks<T: BackendFiles>(
     })
 }
 
-/// A check in progress.
+/// A scrub in progress, which reports to the node loop and enforces the rate limit.
 struct Run<'a, T: Backend> {
     job: &'a CheckJob<T>,
     jobs: &'a mpsc::Receiver<CheckJob<T>>,
     events: &'a LocalQueue<T>,
     files: u64,
     bytes: u64,
-    /// Whether the node has stopped, or has ordered the `next` check.
+    /// Whether the scrub is cancelled, because the node has stopped or has requested another scrub.
     is_stopped: bool,
     next: Option<CheckJob<T>>,
 }
@@ -128,7 +131,7 @@ impl<T: Backend> Run<'_, T> {
     }
 
     fn send(&self, event: LocalEvent<T>) {
-        // This fails only if the node has stopped.
+        // Sending fails only if the node has stopped.
         let _ = self.events.send(event);
     }
 }

@@ -1,4 +1,4 @@
-//! Measures the data directory, away from the node loop.
+//! Measures the disk usage of the data directory, outside the node loop.
 
 use std::path::PathBuf;
 use std::sync::{Mutex, PoisonError};
@@ -9,9 +9,9 @@ use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, timeout_at};
 
-/// How long a measurement is used.
+/// How long a measurement of the disk usage is cached.
 const MEASURE_EVERY: Duration = Duration::from_secs(1);
-/// How long to wait for a measurement. A disk that hangs must not hide the rest of the status.
+/// The timeout for measuring the disk usage. A hanging disk must not block the rest of the status.
 const MEASURE_MAX: Duration = Duration::from_millis(200);
 
 /// The size of the data directory, measured at most once a second. After an election, all clients
@@ -26,7 +26,7 @@ pub struct DiskUse {
 #[derive(Clone, Debug)]
 struct Measurement {
     begun: Instant,
-    /// Has the previous result until the thread sends the new one.
+    /// The measured space. The channel holds the previous result until the new one arrives.
     space: watch::Receiver<DiskSpace>,
 }
 
@@ -38,8 +38,8 @@ impl DiskUse {
         }
     }
 
-    /// The space in use, and the free space. If the disk does not answer in time, the result of the
-    /// last measurement.
+    /// Returns the used and the free space. If the disk does not respond in time, returns the
+    /// previous measurement.
     pub async fn space(&self) -> DiskSpace {
         let Measurement { begun, mut space } = self.measurement();
         let _ = timeout_at(begun + MEASURE_MAX, space.changed()).await;
@@ -50,7 +50,7 @@ impl DiskUse {
         self.space().await.used_bytes
     }
 
-    /// The newest measurement. Begins one if it is due.
+    /// Returns the newest measurement, and starts a new one if it has expired.
     fn measurement(&self) -> Measurement {
         let mut last = self.last.lock().unwrap_or_else(PoisonError::into_inner);
         let previous = match &*last {

@@ -1,4 +1,4 @@
-//! The threads that write and read the log.
+//! The threads that write and read the Raft log.
 
 use std::sync::Arc;
 
@@ -11,8 +11,7 @@ use raft_node_replica::{Backend, DiskEvent};
 use super::on_demand::OnDemandThread;
 use crate::node_loop::inbox::{LocalEvent, LocalQueue};
 
-/// Starts the thread that writes the log. It reports through `answers` what is durable, and whether
-/// it failed.
+/// Starts the thread that writes the log. It reports durable writes and failures through `events`.
 pub(crate) fn spawn_writer<T: Backend>(
     log: Log<WatchedFiles>,
     dir: Arc<OpenedDirectory>,
@@ -44,20 +43,20 @@ pub(crate) fn spawn_writer<T: Backend>(
         // Each sync reports the space, but the node only needs the changes.
         let changed = full.filter(|&full| std::mem::replace(&mut was_full, full) != full);
         for event in event.into_iter().chain(changed.map(DiskEvent::Full)) {
-            // This fails only if the node has stopped.
+            // Sending fails only if the node has stopped.
             let _ = answers.send(LocalEvent::Disk(event));
         }
     })
 }
 
-/// The thread that reads the log.
+/// Creates the on-demand thread that reads log entries from the disk.
 pub(crate) fn reader<T: Backend>(
     reader: Reader<WatchedFiles>,
     dir: Arc<OpenedDirectory>,
     answers: LocalQueue<T>,
 ) -> OnDemandThread<FetchJob, T> {
     OnDemandThread::new("log-reader", answers.clone(), move |job, _| {
-        // The node loop has ended.
+        // Skip the read if the node loop has exited.
         if answers.is_closed() {
             return;
         }

@@ -1,4 +1,5 @@
-//! Empty files in the data directory, for facts that a node must know at once after its start.
+//! Marker files: empty files in the data directory, for flags that a node must know immediately
+//! after a restart.
 
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -9,16 +10,16 @@ use raft_node_disk::{WatchedFiles, write_marker};
 use tokio::task::spawn_blocking;
 use tracing::error;
 
-/// The pause after a failure.
+/// The delay before a failed update of a marker file is retried.
 const RETRY_AFTER: Duration = Duration::from_secs(1);
 
-/// A file that exists while a fact holds.
+/// A persistent flag, stored as the existence of an empty file.
 #[derive(Debug)]
 pub(crate) struct MarkerFile {
-    /// Locked while the file is created or removed.
+    /// The file's path. Its lock is held while the file is created or removed.
     path: Mutex<PathBuf>,
     is_set: AtomicBool,
-    /// Set after a failure, until the next attempt begins.
+    /// When to retry a failed update. `None` if no retry is pending.
     retry_at: Mutex<Option<Instant>>,
 }
 
@@ -40,8 +41,9 @@ impl MarkerFile {
         self.retry_at.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Creates or removes the file, if the fact has changed or the last attempt has failed. Call it
-    /// after each round. Another thread does the work, because the disk may hang.
+    /// Creates or removes the file, if the flag has changed or a retry is due. Call this method
+    /// after each round of the node loop. The I/O runs on another thread, because the disk may
+    /// hang.
     pub(crate) fn set(self: &Arc<Self>, is_set: bool, disk: &WatchedFiles) {
         let has_changed = is_set != self.is_set();
         let retry = self.retry_at().take_if(|at| *at <= Instant::now());
@@ -54,7 +56,8 @@ impl MarkerFile {
         let disk = disk.clone();
         spawn_blocking(move || {
             let path = marker.path.lock().unwrap_or_else(PoisonError::into_inner);
-            // There may be several of these calls, and the last one sees the last state.
+            // Several updates may be queued. Each reads the flag again, so the last one writes the
+            // newest value.
             if let Err(error) = write_marker(&disk, &path, marker.is_set()) {
                 let what = format!("cannot create or remove {}", path.display());
                 if has_changed {
@@ -71,11 +74,14 @@ impl MarkerFile {
 mod tests {
     use super::*;
 
-    /// Sets the marker again and again, as the node loop does.
+    /// Sets the marker repeatedly, as the node loop does, until `is_done` returns true.
     async fn set_until(marker: &Arc<MarkerFile>, disk: &WatchedFiles, is_done: impl Fn() -> bool) {
         let deadline = Instant::now() + Duration::from_secs(30);
         while !is_done() {
-            assert!(Instant::now() < deadline, "it never happened");
+            assert!(
+                Instant::now() < deadline,
+                "timed out waiting for the condition"
+            );
             marker.set(true, disk);
             tokio::time::sleep(Duration::from_millis(10)).await;
         }

@@ -1,4 +1,5 @@
-//! The threads that do what the node loop must not wait for. They report through its inbox.
+//! The threads that run blocking work, such as disk I/O, for the node loop. They send their results
+//! to the loop's inbox.
 //!
 //! An idle node has only the thread that writes its log. The others start when they have work, or
 //! all nodes of the process share them.
@@ -35,10 +36,10 @@ use workers::Workers;
 pub(crate) struct DiskThreads<T: BackendFiles> {
     pub(crate) workers: Workers<T::Backend>,
     pub(crate) fetches: OnDemandThread<FetchJob, T::Backend>,
-    /// Starts a check that reads all files.
+    /// The thread that scrubs all files.
     pub(crate) checks: OnDemandThread<CheckJob<T::Backend>, T::Backend>,
     pub(crate) name_checks: NameChecks<T>,
-    /// The last field, because dropping it waits for the disk.
+    /// The log writer. This field is last, because dropping it blocks on the disk.
     pub(crate) writer: Writer<WatchedFiles>,
 }
 
@@ -81,9 +82,9 @@ pub(crate) fn spawn_thread<T: Backend>(
     })
 }
 
-/// Stops the node, because the thread with this name cannot do its work.
+/// Reports a fatal failure of the thread `name` to the node loop, which then stops the node.
 fn report_end<T: Backend>(events: &LocalQueue<T>, name: &str, why: &str) {
     let why = format!("thread {name}: {why}");
-    // This fails only if the node has stopped.
+    // Sending fails only if the node has stopped.
     let _ = events.send(LocalEvent::Disk(DiskEvent::Panicked(why)));
 }

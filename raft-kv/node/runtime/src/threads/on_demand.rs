@@ -1,7 +1,7 @@
 //! A thread that exists only while it has work, so that a process can have many idle nodes.
 //!
-//! The first job starts the thread. It does the jobs in their order. When it has had none for a
-//! while, it leaves its state for the next thread, and ends. So at most one thread works at a time.
+//! The first job starts the thread, which runs the jobs in order. After an idle timeout, the thread
+//! saves its state for its successor, and exits. So at most one thread works at a time.
 
 use std::sync::mpsc::{self, Receiver, RecvTimeoutError, Sender};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -13,13 +13,15 @@ use raft_node_replica::Backend;
 use super::{report_end, spawn_thread};
 use crate::node_loop::inbox::LocalQueue;
 
-/// A thread ends after this time without a job. Starting one takes less than a thousandth of it.
+/// An on-demand thread exits after this long without a job. Starting a thread takes less than a
+/// thousandth of this time.
 const IDLE_MAX: Duration = Duration::from_secs(1);
 
-/// Does one job. It may take further ones from the queue.
+/// The function that runs one job. It may take further jobs from the queue.
 type Work<J> = Box<dyn FnMut(J, &Receiver<J>) + Send>;
 
-/// The queue of a thread. After it is dropped, the thread does the remaining jobs, and ends.
+/// A job queue whose thread runs only while there are jobs. After the queue is dropped, the thread
+/// finishes the remaining jobs, and exits.
 pub(crate) struct OnDemandThread<J, T: Backend> {
     name: &'static str,
     idle_max: Duration,
@@ -29,20 +31,21 @@ pub(crate) struct OnDemandThread<J, T: Backend> {
 }
 
 struct State<J> {
-    /// None while a thread has it.
+    /// The runner, parked between two threads. `None` while a thread owns it.
     idle: Option<Runner<J>>,
     /// The thread that was started last.
     thread: Option<JoinHandle<()>>,
 }
 
-/// What one thread leaves for the next.
+/// The job receiver and the job function, which each thread hands over to its successor.
 struct Runner<J> {
     jobs: Receiver<J>,
     work: Work<J>,
 }
 
 impl<J: Send + 'static, T: Backend> OnDemandThread<J, T> {
-    /// If `work` panics, or no thread can be started, `events` learns of it, and the node stops.
+    /// Creates the queue without starting a thread. If `work` panics, or no thread can be started,
+    /// the failure is sent to `events`, and the node stops.
     pub(crate) fn new(
         name: &'static str,
         events: LocalQueue<T>,
@@ -66,8 +69,8 @@ impl<J: Send + 'static, T: Backend> OnDemandThread<J, T> {
 
     /// Queues a job, and starts the thread if it does not run.
     pub(crate) fn submit(&self, job: J) {
-        // Before the lock is taken, so that a thread that is about to end sees the job. This fails
-        // only after a failure that stops the node.
+        // Send the job before taking the lock, so that a thread that is about to exit sees it.
+        // Sending fails only after a failure that stops the node.
         let _ = self.jobs.send(job);
 
         let mut state = lock(&self.state);
@@ -92,7 +95,7 @@ impl<J: Send + 'static, T: Backend> OnDemandThread<J, T> {
         drop(self.jobs);
         let thread = lock(&self.state).thread.take();
         if let Some(thread) = thread {
-            // The panic of a thread is in the log already.
+            // A panic of the thread has already been logged.
             let _ = thread.join();
         }
         drop(lock(&self.state).idle.take());
@@ -106,7 +109,8 @@ impl<J> Runner<J> {
                 Ok(job) => job,
                 Err(RecvTimeoutError::Disconnected) => return,
                 Err(RecvTimeoutError::Timeout) => {
-                    // A job may have come since, whose sender still counts on this thread.
+                    // Check the queue again under the lock: a job may have arrived since the
+                    // timeout, and its sender relies on this thread.
                     let mut state = lock(state);
                     let Ok(job) = self.jobs.try_recv() else {
                         state.idle = Some(self);
@@ -120,7 +124,7 @@ impl<J> Runner<J> {
     }
 }
 
-/// Never poisoned, because no code panics while it holds the lock.
+/// Locks the shared state. The mutex is never poisoned, because no code panics while holding it.
 fn lock<J>(state: &Mutex<State<J>>) -> MutexGuard<'_, State<J>> {
     state.lock().unwrap_or_else(PoisonError::into_inner)
 }
@@ -134,7 +138,7 @@ mod tests {
     use crate::AnyService;
     use crate::node_loop::inbox::inbox;
 
-    /// Each job arrives while the thread of the last one is ending, or soon after.
+    /// Submits each job while the previous job's thread is exiting, or soon after.
     #[test]
     fn no_job_is_lost_when_a_thread_ends_and_the_state_lives_on() {
         let (inbox, _arrivals) = inbox::<AnyService>();

@@ -1,6 +1,6 @@
-//! Measures how much this process is kept from running. There are two ways in which that happens:
+//! Measures CPU starvation: how long this process wants to run but cannot. It has two causes:
 //!
-//! - **The node loop waits for a processor** that other processes use. Linux counts this time. A
+//! - **The node loop waits for a CPU** that other processes use. Linux counts this time. A
 //!   thread that mostly sleeps would notice little of it, because the scheduler prefers it.
 //! - **The whole process is stopped**, by a signal, a quota or the host of a virtual machine. A
 //!   thread samples this: it sleeps again and again, and notes whether it wakes up late. The sleeps
@@ -24,36 +24,40 @@ use crate::{random, system};
 
 const SLEEP_MICROS_MAX: u64 = 20_000;
 
-/// A wake-up that is later than this shows a stop. On healthy machines, timers are more exact.
+/// A wake-up that is later than this shows that the process was stopped. On healthy machines,
+/// timers are more exact.
 const LATE: Duration = Duration::from_micros(500);
 
-/// The result is updated after each period, and covers at least the last [`WINDOW`].
+/// The length of one measurement period. The CPU wait is updated after each period, and covers at
+/// least the last [`WINDOW`].
 const PERIOD: Duration = Duration::from_millis(100);
 const WINDOW: Duration = Duration::from_secs(1);
 
 /// The pause after a period in which the process was [idle](Period::is_idle).
 const REST: Duration = Duration::from_millis(1900);
 
-/// Above this share of stops, too few samples are left to tell whether one process runs more than
-/// another.
+/// The cap on the fraction of time that counts as stopped. Above it, too few samples are left to
+/// tell whether one process runs more than another.
 const STOPPED_MAX: f64 = 0.9;
 
-/// The nodes of this process. The thread runs while there are any, and only it removes them.
+/// The monitored nodes of this process. The measuring thread runs while there are any, and only
+/// that thread removes them.
 static NODES: Mutex<Vec<MeasuredNode>> = Mutex::new(Vec::new());
 
 struct MeasuredNode {
     shared: Weak<Shared>,
-    /// The thread of its loop when the current period began.
+    /// The id of the thread that ran the node's loop when the current period began.
     loop_thread: i32,
     window: Window,
 }
 
-/// Never poisoned, because no code panics while it holds the lock.
+/// Locks the list of monitored nodes. The mutex is never poisoned, because no code panics while
+/// holding it.
 fn nodes() -> MutexGuard<'static, Vec<MeasuredNode>> {
     NODES.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// The measurement for one node. Dropping this ends it.
+/// Monitors how long one node waits for a CPU. Dropping the monitor ends the measurement.
 #[derive(Debug)]
 pub(crate) struct ProcessorMonitor(Arc<Shared>);
 
@@ -68,8 +72,9 @@ impl ProcessorMonitor {
     pub(crate) fn start() -> io::Result<Self> {
         let mut nodes = nodes();
         if nodes.is_empty() {
-            let thread = thread::Builder::new().name("processor-wait".into());
-            thread.spawn(measure_all)?;
+            thread::Builder::new()
+                .name("processor-wait".into())
+                .spawn(measure_all)?;
         }
 
         let shared = Arc::new(Shared::default());
@@ -81,7 +86,8 @@ impl ProcessorMonitor {
         Ok(Self(shared))
     }
 
-    /// The node loop calls this regularly, because a runtime may move it to another thread.
+    /// Registers the current thread as the node loop's thread. The loop calls this regularly,
+    /// because the runtime may move it to another thread.
     pub(crate) fn watch_this_thread(&self) {
         self.0.loop_thread.store(system::thread_id(), Relaxed);
     }
@@ -94,28 +100,28 @@ impl ProcessorMonitor {
     }
 }
 
-/// What has happened in some time.
+/// The CPU times and the stopped time that were measured in one period.
 #[derive(Clone, Copy, Debug, Default)]
 struct Period {
     length: Duration,
     stopped: Duration,
     node_loop: ThreadTimes,
-    /// The processor time of all threads.
+    /// The CPU time of all threads of the process.
     process_ran: Duration,
 }
 
 impl Period {
-    /// Adds a sleep of the measuring thread, which has waited for a processor for `queued`.
+    /// Adds one sleep of the measuring thread, during which it waited `queued` for a CPU.
     fn add_sleep(&mut self, planned: Duration, took: Duration, queued: Duration) {
         self.length += took;
-        // The wait for a processor is measured in the node loop, and must not count twice.
+        // The wait for a CPU is measured on the node loop's thread, and must not count twice.
         if took > planned + queued + LATE {
             self.stopped += took;
         }
     }
 
-    /// Whether the process had nothing to do, and was not kept from running. `queued` is how long
-    /// the node loops have waited for a processor.
+    /// Whether the process had no work, and was neither stopped nor starved. `queued` is how long
+    /// the node loops have waited for a CPU.
     fn is_idle(&self, queued: Duration) -> bool {
         // Even a healthy machine has a late timer now and then.
         let is_stopped = self.stopped > self.length / 4;
@@ -127,10 +133,11 @@ fn sleep_time(random: u64) -> Duration {
     Duration::from_micros(random % SLEEP_MICROS_MAX)
 }
 
-/// Measures one period after the other, until no node is left.
+/// Runs the measuring thread: measures period after period, until no node is left.
 fn measure_all() {
     while let Some(loops) = loop_threads() {
-        // Nodes that share a runtime mostly share their threads too, so each is read only once.
+        // Nodes that share a runtime mostly share threads too, so each thread's times are read only
+        // once.
         let before: Vec<_> = loops.iter().map(|&id| (id, ThreadTimes::of(id))).collect();
         let period = measure_period();
         let since = |(id, before)| (id, ThreadTimes::between(before, ThreadTimes::of(id)));
@@ -147,8 +154,8 @@ fn measure_all() {
     }
 }
 
-/// Forgets the nodes that have ended, and returns the threads of the other nodes' loops. None if
-/// no node is left.
+/// Removes the stopped nodes, and returns the thread ids of the remaining node loops. Returns
+/// `None` if no node is left.
 fn loop_threads() -> Option<BTreeSet<i32>> {
     let mut nodes = nodes();
     nodes.retain_mut(|node| {
@@ -164,7 +171,8 @@ fn loop_threads() -> Option<BTreeSet<i32>> {
 }
 
 impl MeasuredNode {
-    /// Adds a period, in which the threads of the node loops had these times.
+    /// Adds a period to the node's window, and publishes its CPU wait. `loops` has the times of the
+    /// node loops' threads in that period.
     fn add(&mut self, period: Period, loops: &BTreeMap<i32, ThreadTimes>, cores: u32) {
         let Some(shared) = self.shared.upgrade() else {
             return;
@@ -185,7 +193,7 @@ impl MeasuredNode {
     }
 }
 
-/// Measures what concerns the whole process.
+/// Measures the stopped time and the CPU time of the whole process for one period.
 fn measure_period() -> Period {
     let own_thread = system::thread_id();
     let process_before = system::process_time();
@@ -209,7 +217,7 @@ fn measure_period() -> Period {
     period
 }
 
-/// The last periods.
+/// The sliding window of the most recent measurement periods.
 #[derive(Debug, Default)]
 struct Window(VecDeque<Period>);
 
@@ -235,17 +243,18 @@ impl Window {
         self.sum(time).div_duration_f64(length)
     }
 
-    /// The result for a process that may use this many cores.
+    /// Computes the CPU wait over the window, for a process that may use `cores` cores.
     fn wait(&self, cores: u32) -> ProcessorWait {
         let stopped = self.share(|period| period.stopped).min(STOPPED_MAX);
         let ran = self.share(|period| period.node_loop.ran);
 
-        // While other threads of this process had the cores, the node has lost no time.
+        // Waiting for cores that this process's own threads were using does not count as
+        // starvation.
         let used = self.share(|period| period.process_ran) / f64::from(cores);
         let unused = (1.0 - used).max(0.0);
         let queued = self.share(|period| period.node_loop.queued).min(unused);
 
-        // The scheduler may not have counted any time yet.
+        // Avoid a division by zero: the kernel may not have counted any CPU time yet.
         let queued_per_work = queued / ran.max(0.001);
         let work_time = (1.0 + queued_per_work) / (1.0 - stopped);
         ProcessorWait {
@@ -255,7 +264,7 @@ impl Window {
     }
 }
 
-/// How long a thread has run, and how long it has waited for a processor.
+/// A thread's CPU time, and how long it has waited for a CPU.
 #[derive(Clone, Copy, Debug, Default)]
 struct ThreadTimes {
     ran: Duration,
@@ -263,13 +272,14 @@ struct ThreadTimes {
 }
 
 impl ThreadTimes {
-    /// The times since the thread started. None if the system does not tell them.
+    /// Reads a thread's times since it started. Returns `None` if the system does not report them.
     fn of(thread: i32) -> Option<Self> {
         let (ran, queued) = system::thread_times(thread)?;
         Some(Self { ran, queued })
     }
 
-    /// Without both measurements, no wait is known, and only stops are found.
+    /// Returns the difference between two readings. If one is missing, the result is zero, and only
+    /// stops of the process are detected.
     fn between(before: Option<Self>, after: Option<Self>) -> Self {
         let (Some(before), Some(after)) = (before, after) else {
             return Self::default();
@@ -285,7 +295,8 @@ impl ThreadTimes {
 mod tests {
     use super::*;
 
-    /// The results of a minute in which the process runs for `runs` in every `every` microseconds.
+    /// Simulates a minute in which the process runs for `runs_micros` of every `cycle_micros`, and
+    /// returns the measured CPU waits.
     fn with_stops(runs: u64, every: u64) -> Vec<ProcessorWait> {
         let mut rng = fastrand::Rng::with_seed(1);
         let mut window = Window::default();
@@ -312,7 +323,7 @@ mod tests {
         results
     }
 
-    /// The result of a second with these milliseconds.
+    /// Returns the CPU wait for one second with the given times, in milliseconds.
     fn with_queue(loop_ran: u64, loop_queued: u64, process_ran: u64, cores: u32) -> ProcessorWait {
         let mut window = Window::default();
         window.add(Period {

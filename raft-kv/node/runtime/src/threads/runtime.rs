@@ -7,11 +7,12 @@ use std::{io, thread};
 use tokio::runtime::{Builder, Handle, Runtime};
 use tokio::sync::oneshot;
 
-/// A tokio runtime with one thread. Dropping this ends it, with all its tasks.
+/// A single-threaded tokio runtime on its own thread. Dropping it stops the thread and all its
+/// tasks.
 #[derive(Debug)]
 pub struct RuntimeThread {
     pub runtime: Handle,
-    /// Dropped to end the thread.
+    /// Dropping this sender stops the thread.
     _keep: oneshot::Sender<Infallible>,
 }
 
@@ -20,8 +21,8 @@ impl RuntimeThread {
         let (keep, dropped) = oneshot::channel();
         let (give, take) = mpsc::channel::<Runtime>();
 
-        // The thread comes first. If it fails, the caller would have to drop a runtime, which a
-        // task must not do.
+        // Spawn the thread before building the runtime. Otherwise a failed spawn would make the
+        // caller drop a runtime, which an async task must not do.
         thread::Builder::new().name(name.into()).spawn(move || {
             if let Ok(runtime) = take.recv() {
                 let _ = runtime.block_on(dropped);
@@ -32,7 +33,8 @@ impl RuntimeThread {
 
         let runtime = Builder::new_current_thread().enable_all().build()?;
         let handle = runtime.handle().clone();
-        give.send(runtime).expect("the thread waits for it");
+        give.send(runtime)
+            .expect("the thread waits for its runtime");
         Ok(Self {
             runtime: handle,
             _keep: keep,

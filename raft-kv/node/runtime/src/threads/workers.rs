@@ -1,6 +1,5 @@
-//! The five threads for the jobs that wait for the disk: on snapshots, on the files of the
-//! backend, and repairs. Each runs only while it has jobs. The simulator calls [`Worker::run`]
-//! directly.
+//! The five worker threads for blocking disk jobs: snapshots, the backend's files, and repairs.
+//! Each thread runs only while it has jobs. The simulator calls [`Worker::run`] directly.
 
 use std::cell::Cell;
 use std::path::Path;
@@ -15,7 +14,7 @@ use super::on_demand::OnDemandThread;
 use crate::node_loop::inbox::{LocalEvent, LocalQueue};
 use crate::system;
 
-/// The threads, as the node loop sees them. Their queues need no limit: the node
+/// The job queues of the disk worker threads, one for each lane. The queues are unbounded: the node
 /// writes one file of each kind at a time, and each member has a limited number of requests.
 pub(crate) struct Workers<T: Backend> {
     lanes: [OnDemandThread<WorkerJob<T>, T>; 5],
@@ -75,8 +74,8 @@ impl<T: Backend> Workers<T> {
         lane.submit(job);
     }
 
-    /// Stops the threads. Incomplete files are removed. Another log may be opened in the directory
-    /// only after this.
+    /// Cancels the jobs and joins the threads, which remove their incomplete files. Only afterwards
+    /// may another log be opened in the directory.
     pub(crate) fn stop(self) {
         drop(self.stopping);
         for lane in self.lanes {
@@ -92,7 +91,7 @@ fn run_job<T: Backend>(
     stopping: &AtomicBool,
 ) {
     let is_cancelled = || stopping.load(Ordering::Relaxed);
-    // A stopping node records its last outputs.
+    // A stopping node skips all jobs, except for recording its last command outputs.
     if is_cancelled() && !matches!(job, WorkerJob::RecordOutputs(_)) {
         return;
     }
@@ -102,16 +101,16 @@ fn run_job<T: Backend>(
         && !is_cancelled()
     {
         log_result(&answer, begun.elapsed());
-        // This fails only if the node has stopped.
+        // Sending fails only if the node has stopped.
         let _ = answers.send(LocalEvent::Disk(DiskEvent::Worker(answer)));
     }
 }
 
-/// Gives way to requests. Taking a snapshot needs much processor time and is not urgent. Sending
-/// one to a follower is, so its thread keeps the normal priority.
+/// Lowers the priority of the thread that takes snapshots, which need much CPU time and are not
+/// urgent. Sending a snapshot to a follower is urgent, so that thread keeps the normal priority.
 fn lower_priority() {
     thread_local!(static IS_LOWERED: Cell<bool> = const { Cell::new(false) });
-    // Each call would lower it further.
+    // Lower the priority only once per thread, because the increments add up.
     if IS_LOWERED.replace(true) {
         return;
     }

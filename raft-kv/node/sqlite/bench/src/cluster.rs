@@ -19,31 +19,31 @@ pub const IDS: [usize; 3] = [1, 2, 3];
 /// The table of the clients. It has no unique key, so an insert that is applied twice shows.
 const CREATE_TABLE: &str = "CREATE TABLE events (id INTEGER NOT NULL, payload BLOB NOT NULL)";
 
-/// After this time, a cluster that does not answer counts as broken.
+/// After this time, a cluster that does not reply counts as broken.
 pub const WAIT_TIMEOUT: Duration = Duration::from_secs(300);
 
 pub struct Cluster {
-    /// For the nodes that start from now on.
+    /// The settings for the nodes that start from now on.
     pub settings: Settings,
     /// The ids of the rows that the request `load` has inserted.
     pub acknowledged: Receiver<i64>,
     acknowledge: Sender<i64>,
-    program: PathBuf,
+    binary: PathBuf,
     dir: PathBuf,
-    /// Two for each node, because hiqlite needs two.
+    /// The ports, separated by commas: two for each node, because hiqlite needs two.
     ports: String,
-    nodes: [Option<Running>; 3],
+    nodes: [Option<RunningNode>; 3],
 }
 
-struct Running {
+struct RunningNode {
     process: Process,
-    answers: Receiver<String>,
+    replies: Receiver<String>,
 }
 
 impl Cluster {
-    /// Starts a new cluster of `program` in `dir`, and creates the table of the clients.
-    pub fn create(program: &Path, dir: &Path, settings: Settings) -> Result<Self> {
-        let mut cluster = Self::new(program, dir, settings)?;
+    /// Starts a new cluster of `binary` in `dir`, and creates the table of the clients.
+    pub fn create(binary: &Path, dir: &Path, settings: Settings) -> Result<Self> {
+        let mut cluster = Self::new(binary, dir, settings)?;
         cluster.start_all()?;
 
         let leader = cluster.leader()?;
@@ -51,8 +51,8 @@ impl Cluster {
         Ok(cluster)
     }
 
-    /// Starts no node yet.
-    pub fn new(program: &Path, dir: &Path, settings: Settings) -> Result<Self> {
+    /// Creates the directories and chooses the ports, but starts no node.
+    pub fn new(binary: &Path, dir: &Path, settings: Settings) -> Result<Self> {
         for id in IDS {
             fs::create_dir_all(node_dir(dir, id))?;
         }
@@ -63,7 +63,7 @@ impl Cluster {
             settings,
             acknowledged,
             acknowledge,
-            program: program.to_owned(),
+            binary: binary.to_owned(),
             dir: dir.to_owned(),
             ports: ports.join(","),
             nodes: Default::default(),
@@ -80,7 +80,7 @@ impl Cluster {
             .create(true)
             .append(true)
             .open(self.log_file(id))?;
-        let mut command = Command::new(&self.program);
+        let mut command = Command::new(&self.binary);
         command
             .args(["node", &id.to_string()])
             .arg(self.data_dir(id));
@@ -92,11 +92,11 @@ impl Cluster {
         let mut process = Process::start(&mut command)?;
 
         let output = process.stdout.take().expect("it is a pipe");
-        let (answer, answers) = channel();
+        let (reply_sender, replies) = channel();
         let acknowledge = self.acknowledge.clone();
-        thread::spawn(move || forward(output, &answer, &acknowledge));
+        thread::spawn(move || forward(output, &reply_sender, &acknowledge));
 
-        self.nodes[id - 1] = Some(Running { process, answers });
+        self.nodes[id - 1] = Some(RunningNode { process, replies });
         Ok(())
     }
 
@@ -124,7 +124,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// Sends a request, and does not wait for the answer.
+    /// Sends a request, and does not wait for the reply.
     pub fn send(&mut self, id: usize, request: &str) -> Result<()> {
         let input = self
             .running(id)
@@ -135,15 +135,15 @@ impl Cluster {
         writeln!(input, "{request}").with_context(|| format!("node {id} has ended"))
     }
 
-    /// Waits for the answer to the oldest open request.
-    pub fn answer(&mut self, id: usize) -> Result<String> {
-        let answer = self.running(id).answers.recv_timeout(WAIT_TIMEOUT);
-        answer.with_context(|| format!("node {id} has not answered"))
+    /// Waits for the reply to the oldest pending request.
+    pub fn next_reply(&mut self, id: usize) -> Result<String> {
+        let reply = self.running(id).replies.recv_timeout(WAIT_TIMEOUT);
+        reply.with_context(|| format!("node {id} has not answered"))
     }
 
     pub fn ask(&mut self, id: usize, request: &str) -> Result<String> {
         self.send(id, request)?;
-        self.answer(id)
+        self.next_reply(id)
     }
 
     pub fn ask_all(&mut self, request: &str) -> Result<()> {
@@ -151,10 +151,10 @@ impl Cluster {
             .try_for_each(|id| self.ask(id, request).map(drop))
     }
 
-    /// Asks for an answer that consists of integers.
+    /// Sends a request whose reply consists of integers, and parses them.
     pub fn ask_numbers(&mut self, id: usize, request: &str) -> Result<Vec<i64>> {
-        let answer = self.ask(id, request)?;
-        answer
+        let reply = self.ask(id, request)?;
+        reply
             .split_whitespace()
             .map(|word| Ok(word.parse()?))
             .collect()
@@ -200,7 +200,7 @@ impl Cluster {
         self.dir.join(format!("{id}.log"))
     }
 
-    fn running(&mut self, id: usize) -> &mut Running {
+    fn running(&mut self, id: usize) -> &mut RunningNode {
         self.nodes[id - 1].as_mut().expect("the node was started")
     }
 }
@@ -210,14 +210,14 @@ pub fn node_dir(dir: &Path, id: usize) -> PathBuf {
     dir.join(id.to_string())
 }
 
-/// Separates the acknowledgements in the output of a node from its answers.
-fn forward(output: ChildStdout, answer: &Sender<String>, acknowledge: &Sender<i64>) {
+/// Separates the acknowledgements in the output of a node from its replies.
+fn forward(output: ChildStdout, reply_sender: &Sender<String>, acknowledge: &Sender<i64>) {
     for line in BufReader::new(output).lines().map_while(Result::ok) {
         // Sending fails only if nobody is interested any longer.
         if let Some(id) = line.strip_prefix(ACKNOWLEDGED) {
             let _ = acknowledge.send(id.parse().expect("a node writes whole lines"));
         } else {
-            let _ = answer.send(line);
+            let _ = reply_sender.send(line);
         }
     }
 }

@@ -1,7 +1,7 @@
 //! A small ext4 on a loop device for each node, which can lose power or run out of space.
 //!
-//! All mounts are in a mount namespace of this program. So the kernel removes them and their loop
-//! devices when the program and its nodes have ended, for whatever reason.
+//! All mounts are in a mount namespace of this process. So the kernel removes them and their loop
+//! devices when the process and its nodes have ended, for whatever reason.
 
 use std::fs::{self, File};
 use std::io::Write;
@@ -15,12 +15,12 @@ use fastrand::Rng;
 use rustix::fs::{Advice, FallocateFlags, fadvise, fallocate};
 use rustix::io::Errno;
 
-/// The file of a disk is sparse.
+/// The size of a disk. Its file is sparse.
 const DISK_BYTES: u64 = 512 << 20;
 const BLOCK_BYTES: u64 = 4096;
 /// The file that takes all free space.
 const FILLER: &str = "filler";
-/// Set in the environment once the program has its own mount namespace.
+/// Set in the environment once the process has its own mount namespace.
 const HAS_NAMESPACE: &str = "RAFT_SQLITE_BENCH_HAS_NAMESPACE";
 
 /// Each tool with its package in Debian.
@@ -38,7 +38,7 @@ pub struct Disk {
     mount_point: PathBuf,
 }
 
-/// Checks what disks need, and starts this program again in its own mount namespace.
+/// Checks the prerequisites for the disks, and restarts this binary in its own mount namespace.
 pub fn enter_namespace() -> Result<()> {
     if env::var_os(HAS_NAMESPACE).is_some() {
         return Ok(());
@@ -164,7 +164,7 @@ impl Disk {
         Ok(filler.sync_all()?)
     }
 
-    /// Returns the space that [`fill`](Self::fill) has taken.
+    /// Frees the space that [`fill`](Self::fill) has taken.
     pub fn free(&self) -> Result<()> {
         Ok(fs::remove_file(self.mount_point.join(FILLER))?)
     }

@@ -17,16 +17,16 @@ const RUN_MILLIS: u64 = 2000;
 
 struct Sample {
     per_second: f64,
-    /// Processor time of the three processes for each insert, in microseconds.
-    micros_each: f64,
+    /// CPU time of the three processes for each insert, in microseconds.
+    cpu_micros_per_insert: f64,
     /// The part of the machine that other processes have used, in percent.
-    noise: f64,
+    noise_percent: f64,
 }
 
-/// `program` runs a node of the other library.
-pub fn run(dir: &Path, library: &str, program: &Path) -> Result<()> {
+/// Measures both libraries, and prints a table. `binary` runs a node of the other library.
+pub fn run(dir: &Path, library: &str, binary: &Path) -> Result<()> {
     let mut ours = Cluster::create(&env::current_exe()?, &dir.join("ours"), Settings::Default)?;
-    let mut theirs = Cluster::create(program, &dir.join(library), Settings::Default)?;
+    let mut theirs = Cluster::create(binary, &dir.join(library), Settings::Default)?;
 
     // Warm up.
     measure(&mut ours, 64)?;
@@ -49,16 +49,16 @@ pub fn run(dir: &Path, library: &str, program: &Path) -> Result<()> {
         print_row(clients, library, &their_samples);
         let pairs = || our_samples.iter().zip(&their_samples);
         let rate = quartiles(pairs().map(|(a, b)| a.per_second / b.per_second), 2);
-        let time = quartiles(pairs().map(|(a, b)| a.micros_each / b.micros_each), 2);
+        let time = quartiles(pairs().map(|(a, b)| a.cpu_micros_per_insert / b.cpu_micros_per_insert), 2);
         println!("| {clients} | ratio | {rate} | {time} | |");
     }
     Ok(())
 }
 
-/// Builds the program in `hiqlite`, unless `BENCH_HIQLITE_NODE` names one.
+/// Builds the binary in `hiqlite`, unless `BENCH_HIQLITE_NODE` names one.
 pub fn hiqlite_node() -> Result<PathBuf> {
-    if let Some(program) = env::var_os("BENCH_HIQLITE_NODE") {
-        return Ok(program.into());
+    if let Some(binary) = env::var_os("BENCH_HIQLITE_NODE") {
+        return Ok(binary.into());
     }
 
     let manifest = concat!(env!("CARGO_MANIFEST_DIR"), "/hiqlite/Cargo.toml");
@@ -85,31 +85,31 @@ fn measure(cluster: &mut Cluster, clients: usize) -> Result<Sample> {
     thread::sleep(Duration::from_millis(300));
     let leader = cluster.leader()?;
 
-    let nodes_before = seconds_of_nodes(cluster)?;
-    let machine_before = seconds_of_machine()?;
-    let answer = cluster.ask_numbers(leader, &format!("insert {clients} {RUN_MILLIS}"))?;
-    let of_nodes = seconds_of_nodes(cluster)? - nodes_before;
-    let of_machine = seconds_of_machine()? - machine_before;
+    let nodes_before = cpu_seconds_of_nodes(cluster)?;
+    let machine_before = cpu_seconds_of_machine()?;
+    let reply = cluster.ask_numbers(leader, &format!("insert {clients} {RUN_MILLIS}"))?;
+    let of_nodes = cpu_seconds_of_nodes(cluster)? - nodes_before;
+    let of_machine = cpu_seconds_of_machine()? - machine_before;
 
-    let [count, micros] = answer[..] else {
-        bail!("expected two numbers, got {answer:?}");
+    let [count, micros] = reply[..] else {
+        bail!("expected two numbers, got {reply:?}");
     };
     let seconds = micros as f64 / 1e6;
     let cores = thread::available_parallelism()?.get() as f64;
     Ok(Sample {
         per_second: count as f64 / seconds,
-        micros_each: of_nodes * 1e6 / count as f64,
-        noise: 100.0 * (of_machine - of_nodes).max(0.0) / (seconds * cores),
+        cpu_micros_per_insert: of_nodes * 1e6 / count as f64,
+        noise_percent: 100.0 * (of_machine - of_nodes).max(0.0) / (seconds * cores),
     })
 }
 
-fn seconds_of_nodes(cluster: &mut Cluster) -> Result<f64> {
+fn cpu_seconds_of_nodes(cluster: &mut Cluster) -> Result<f64> {
     let seconds = |id| Ok(processor_time(cluster.process_id(id))?.as_secs_f64());
     IDS.into_iter().map(seconds).sum()
 }
 
-/// The processor time of all processes: the columns user, nice and system of `/proc/stat`.
-fn seconds_of_machine() -> Result<f64> {
+/// The CPU time of all processes: the columns user, nice and system of `/proc/stat`.
+fn cpu_seconds_of_machine() -> Result<f64> {
     let stat = fs::read_to_string("/proc/stat")?;
     let columns = stat.split_whitespace().skip(1).take(3);
     columns.map(|ticks| Ok(ticks.parse::<f64>()? / 100.0)).sum()
@@ -117,9 +117,9 @@ fn seconds_of_machine() -> Result<f64> {
 
 fn print_row(clients: usize, library: &str, samples: &[Sample]) {
     let rate = quartiles(samples.iter().map(|sample| sample.per_second), 0);
-    let time = quartiles(samples.iter().map(|sample| sample.micros_each), 0);
-    let noise = quartiles(samples.iter().map(|sample| sample.noise), 0);
-    println!("| {clients} | {library} | {rate} | {time} | {noise} |");
+    let time = quartiles(samples.iter().map(|sample| sample.cpu_micros_per_insert), 0);
+    let noise_percent = quartiles(samples.iter().map(|sample| sample.noise_percent), 0);
+    println!("| {clients} | {library} | {rate} | {time} | {noise_percent} |");
 }
 
 /// The median, followed by the lower and the upper quartile.

@@ -16,7 +16,7 @@ use crate::node::Settings;
 const IDS_PER_START: i64 = 1 << 32;
 
 pub struct Load {
-    /// Dropped before the disks, which cannot be unmounted while the nodes run.
+    /// The nodes. They are dropped before the disks, which cannot be unmounted while nodes run.
     pub cluster: Cluster,
     disks: Vec<Disk>,
     row_bytes: usize,
@@ -24,10 +24,10 @@ pub struct Load {
     starts: i64,
 }
 
-/// The numbers of rows in the end.
+/// The numbers of rows at the end of a run.
 pub struct Rows {
     pub acknowledged: usize,
-    /// Includes those whose client was killed before the answer.
+    /// All rows, including rows whose client was killed before the reply.
     pub total: usize,
 }
 

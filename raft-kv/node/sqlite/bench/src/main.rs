@@ -3,11 +3,11 @@
 mod clients;
 mod cluster;
 mod disk;
-mod file;
-mod full;
+mod disk_full;
+mod import_export;
 mod inserts;
 mod kills;
-mod large;
+mod large_database;
 mod load;
 mod node;
 
@@ -34,15 +34,15 @@ fn main() -> Result<()> {
         ["node", id, dir, ports, settings] => node::run(id.parse()?, dir, ports, settings),
         ["inserts"] => in_new_dir(|dir| inserts::run(dir, "hiqlite", &inserts::hiqlite_node()?)),
         ["inserts", old] => in_new_dir(|dir| inserts::run(dir, "earlier", Path::new(old))),
-        ["file"] => in_new_dir(file::run),
-        ["large", ref seed @ ..] => in_new_dir(|dir| large::run(dir, random(seed)?)),
+        ["file"] => in_new_dir(import_export::run),
+        ["large", ref seed @ ..] => in_new_dir(|dir| large_database::run(dir, random(seed)?)),
         ["kills", ref seed @ ..] => {
             disk::enter_namespace()?;
             in_new_dir(|dir| kills::run(dir, random(seed)?))
         }
         ["full", ref seed @ ..] => {
             disk::enter_namespace()?;
-            in_new_dir(|dir| full::run(dir, random(seed)?))
+            in_new_dir(|dir| disk_full::run(dir, random(seed)?))
         }
         ["--help" | "-h"] => {
             println!("{USAGE}");

@@ -1,11 +1,11 @@
-//! A node in a process of its own. It reads requests from its input, and answers each with a line.
-//! A request that fails ends the process, and so does the end of the input.
+//! A node in a process of its own. It reads requests from its input, and replies to each with a
+//! line. A request that fails ends the process, and so does the end of the input.
 //!
-//! | request | answer |
+//! | request | reply |
 //! | --- | --- |
 //! | `ready` | empty, once the node has caught up after its start |
 //! | `leads` | `true` or `false` |
-//! | `problems` | those in the status of the node |
+//! | `problems` | the problems in the node's status |
 //! | `execute SQL` | empty |
 //! | `select SQL` | the first column of a linearizable query |
 //! | `compare` | empty, if all three nodes have the same content |
@@ -27,7 +27,7 @@ use tokio::task::JoinSet;
 use crate::clients;
 use crate::cluster::{IDS, WAIT_TIMEOUT};
 
-/// Begins the line for a row of the load. Its id follows.
+/// The prefix of the line that reports an acknowledged row of the load. The row's id follows.
 pub const ACKNOWLEDGED: &str = "acknowledged ";
 pub const SHORT_LOG_ENTRIES: u64 = 100;
 const LOAD_CLIENTS: usize = 4;
@@ -51,7 +51,7 @@ impl Settings {
 struct Node {
     database: Sqlite,
     load: JoinSet<()>,
-    is_resting: Arc<AtomicBool>,
+    is_load_stopped: Arc<AtomicBool>,
 }
 
 pub fn run(id: u64, dir: &str, ports: &str, settings: &str) -> Result<()> {
@@ -70,10 +70,10 @@ pub fn run(id: u64, dir: &str, ports: &str, settings: &str) -> Result<()> {
             .block_on(Sqlite::start(config))?
             .timeout(WAIT_TIMEOUT),
         load: JoinSet::new(),
-        is_resting: Arc::default(),
+        is_load_stopped: Arc::default(),
     };
 
-    // Otherwise, the next kill would hide that the node has stopped.
+    // Exit if the node stops. Otherwise, the next kill would hide that it has stopped.
     let database = node.database.clone();
     runtime.spawn(async move {
         eprintln!("the node has stopped: {}", database.ended().await);
@@ -81,8 +81,8 @@ pub fn run(id: u64, dir: &str, ports: &str, settings: &str) -> Result<()> {
     });
 
     for request in requests {
-        if let Some(answer) = runtime.block_on(node.answer(&request))? {
-            println!("{answer}");
+        if let Some(reply) = runtime.block_on(node.handle_request(&request))? {
+            println!("{reply}");
         }
     }
     Ok(())
@@ -96,7 +96,7 @@ pub fn config(id: u64, dir: &Path, ports: &str) -> NodeConfig {
     NodeConfig::new(id, dir, (1..).zip(addresses))
 }
 
-/// Reads on a thread, so that a node that still waits for its cluster also ends with its parent.
+/// Reads requests on a thread, so that a node that waits for its cluster also ends with its parent.
 fn read_requests() -> Receiver<String> {
     let (request, requests) = channel();
     thread::spawn(move || {
@@ -110,23 +110,25 @@ fn read_requests() -> Receiver<String> {
 }
 
 impl Node {
-    async fn answer(&mut self, request: &str) -> Result<Option<String>> {
+    async fn handle_request(&mut self, request: &str) -> Result<Option<String>> {
         let (name, arguments) = request.split_once(' ').unwrap_or((request, ""));
-        let mut answer = String::new();
+        let mut reply = String::new();
 
         match name {
             "ready" => {}
-            "leads" => answer = self.database.watch_cluster().borrow().is_leader.to_string(),
-            "problems" => answer = self.database.status().await?.problems_text(),
-            "execute" => drop(self.database.execute(arguments, ()).await?),
-            "select" => answer = self.select(arguments).await?,
+            "leads" => reply = self.database.watch_cluster().borrow().is_leader.to_string(),
+            "problems" => reply = self.database.status().await?.problems_text(),
+            "execute" => {
+                self.database.execute(arguments, ()).await?;
+            }
+            "select" => reply = self.select(arguments).await?,
             "compare" => self.compare().await?,
             "export" => {
                 self.database.export(arguments).await?;
             }
             "insert" => {
                 let database = self.database.clone();
-                answer = clients::run(arguments, move |id| insert(database.clone(), id)).await?;
+                reply = clients::run(arguments, move |id| insert(database.clone(), id)).await?;
             }
             "load" => {
                 let (first_id, bytes) =
@@ -135,12 +137,12 @@ impl Node {
                 return Ok(None);
             }
             "rest" => {
-                self.is_resting.store(true, Ordering::Relaxed);
+                self.is_load_stopped.store(true, Ordering::Relaxed);
                 std::mem::take(&mut self.load).join_all().await;
             }
             _ => bail!("unknown request: {request}"),
         }
-        Ok(Some(answer))
+        Ok(Some(reply))
     }
 
     async fn select(&self, sql: &str) -> Result<String> {
@@ -163,15 +165,15 @@ impl Node {
         Ok(())
     }
 
-    /// No id is used twice, so only the node itself repeats an insert.
+    /// Starts clients that insert rows. No id is used twice, so a duplicate row is the node's bug.
     fn begin_load(&mut self, first_id: i64, row_bytes: usize) {
         for first_id in (first_id..).take(LOAD_CLIENTS) {
             let database = self.database.clone();
-            let is_resting = self.is_resting.clone();
+            let is_load_stopped = self.is_load_stopped.clone();
             let ids = (first_id..).step_by(LOAD_CLIENTS);
 
             self.load.spawn(async move {
-                for id in ids.take_while(|_| !is_resting.load(Ordering::Relaxed)) {
+                for id in ids.take_while(|_| !is_load_stopped.load(Ordering::Relaxed)) {
                     let row = (id, vec![7_u8; row_bytes]);
                     match database.execute(clients::INSERT, row).await {
                         Ok(_) => println!("{ACKNOWLEDGED}{id}"),

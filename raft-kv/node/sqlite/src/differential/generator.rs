@@ -19,7 +19,7 @@ pub(super) struct Generator {
     /// Repeated statements come from the cache of a replica, unless it has restarted.
     earlier: Vec<BoundStatement>,
     commands: u32,
-    /// The command that enables the program's functions.
+    /// The number of the command that enables the user-defined functions.
     enable_at: u32,
     mean_batch: u32,
 }
@@ -62,7 +62,12 @@ impl Generator {
         if self.commands == self.enable_at {
             return Work::Enable(extensions().names());
         }
-        if tables.iter().filter(|it| it.name.starts_with('t')).count() < 3 {
+        if tables
+            .iter()
+            .filter(|table| table.name.starts_with('t'))
+            .count()
+            < 3
+        {
             return Work::Transaction(vec![self.expand("$stored:first_table", tables)]);
         }
         if self.commands < 15 {

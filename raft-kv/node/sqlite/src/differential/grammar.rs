@@ -55,8 +55,9 @@ struct Expansion<'a> {
 impl Grammar {
     /// Each run omits some alternatives and favours others, so that rare ones meet each other.
     pub(super) fn new(random: &mut Rng) -> Self {
-        let source = include_str!("grammar.txt").replace('\r', "");
-        let source = source.replace(CONTINUATION, "");
+        let source = include_str!("grammar.txt")
+            .replace('\r', "")
+            .replace(CONTINUATION, "");
         let mut rules = BTreeMap::<_, Vec<_>>::new();
         let mut name = "";
 
@@ -113,7 +114,7 @@ impl<'a> Expansion<'a> {
     fn text(&mut self, mut text: &str, scope: Scope<'a>) {
         while let Some((before, after)) = text.split_once('$') {
             self.sql += before;
-            text = after.trim_start_matches(|it| matches!(it, 'a'..='z' | '_' | ':'));
+            text = after.trim_start_matches(|letter| matches!(letter, 'a'..='z' | '_' | ':'));
             let name = after.strip_suffix(text).unwrap();
 
             match name.split_once(':') {
@@ -187,7 +188,7 @@ impl<'a> Expansion<'a> {
             return self.text(&rule[0].text, scope);
         }
 
-        let total: u32 = rule.iter().map(|it| it.weight).sum();
+        let total: u32 = rule.iter().map(|alternative| alternative.weight).sum();
         let mut point = self.random.u32(..total);
         for Alternative { weight, text } in rule {
             if point < *weight {
@@ -198,7 +199,11 @@ impl<'a> Expansion<'a> {
     }
 
     fn table(&mut self, kind: char) -> &'a Table {
-        let tables = Vec::from_iter(self.tables.iter().filter(|it| it.name.starts_with(kind)));
+        let tables = Vec::from_iter(
+            self.tables
+                .iter()
+                .filter(|table| table.name.starts_with(kind)),
+        );
         self.random.choice(tables).unwrap_or(self.new_table)
     }
 

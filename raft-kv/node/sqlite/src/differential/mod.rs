@@ -1,7 +1,7 @@
 //! A differential test: generated SQL must do the same on plain SQLite and on all replicas.
 //!
-//! No command may stop a replica, and no scan may find damage. The outputs and the content must be
-//! equal, whatever the clocks, batches, restarts and images. A failure prints the few statements
+//! No command may stop a replica, and no scan may find corruption. The outputs and the content must
+//! be equal, whatever the clocks, batches, restarts and images. A failure prints the few statements
 //! that it needs. `cargo xtask long --only sql` runs a million statements.
 #![allow(
     clippy::unwrap_used,
@@ -64,7 +64,7 @@ fn replicas_agree_with_plain_sqlite_in_long_runs() {
 
     let total: usize = counts.values().sum();
     println!("{total} statements, by the outcome of their commands: {counts:?}");
-    // Otherwise, a node that refuses everything would pass.
+    // Without these bounds, a node that rejects everything would pass.
     let count = |outcome| counts.get(outcome).copied().unwrap_or(0);
     let is_single_seed = total < 2000;
     assert!(is_single_seed || count("applied") > total / 3);
@@ -143,13 +143,13 @@ fn extensions() -> Extensions {
     }
 
     Extensions::new()
-        .function("reversed", 1, |it| {
-            Ok(String::from_iter(text(it.get_raw(0)).chars().rev()))
+        .function("reversed", 1, |context| {
+            Ok(String::from_iter(text(context.get_raw(0)).chars().rev()))
         })
-        .function("regexp", 2, |it| {
-            Ok(text(it.get_raw(1)).contains(text(it.get_raw(0))))
+        .function("regexp", 2, |context| {
+            Ok(text(context.get_raw(1)).contains(text(context.get_raw(0))))
         })
-        .function("unless_seven", 1, |it| match it.get_raw(0) {
+        .function("unless_seven", 1, |context| match context.get_raw(0) {
             ValueRef::Integer(7) => Err(rusqlite::Error::UserFunctionError("seven".into())),
             value => Ok(value.as_i64().ok()),
         })

@@ -1,4 +1,5 @@
-//! Repeats a run on three real nodes, which stop in turns and catch up by the log or by an image.
+//! Replays a run on three real nodes, which stop one at a time and catch up from the log or an
+//! image.
 
 use std::path::Path;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! Plain SQLite, as the judge of what a command should do.
+//! Plain SQLite, as the oracle for what a command should do.
 //!
 //! Each command is a real transaction, without hooks or cached statements. No built-in function is
 //! replaced. Instead, the [text](REWRITES) is changed to ask for the time and the random numbers of
@@ -187,8 +187,8 @@ impl Plain {
     }
 
     pub(super) fn update_tables(&mut self) -> Result<()> {
-        let mut version = self.connection.prepare_cached("PRAGMA schema_version")?;
-        let version = version.query_row([], |row| row.get(0))?;
+        let mut pragma = self.connection.prepare_cached("PRAGMA schema_version")?;
+        let version = pragma.query_row([], |row| row.get(0))?;
         if version == self.tables_version {
             return Ok(());
         }
@@ -310,6 +310,10 @@ fn select(connection: &Connection, sql: &str) -> Result<Vec<Vec<Value>>> {
 fn rows(statement: &mut Statement<'_>, params: &[Value]) -> Result<Vec<Vec<Value>>> {
     let columns = statement.column_count();
     let rows = bind(statement, params)?;
-    rows.map(|row| (0..columns).map(|it| Ok(row.get_ref(it)?.into())).collect())
-        .collect()
+    rows.map(|row| {
+        (0..columns)
+            .map(|column| Ok(row.get_ref(column)?.into()))
+            .collect()
+    })
+    .collect()
 }

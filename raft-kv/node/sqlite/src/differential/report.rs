@@ -67,8 +67,11 @@ fn describe(Step { command, event }: &Step) -> String {
     );
     match &command.work {
         Work::Transaction(statements) => {
-            for it in statements {
-                text += &format!("{}; -- {:?}, {:?}\n", it.sql, it.params, it.expected_rows);
+            for statement in statements {
+                text += &format!(
+                    "{}; -- {:?}, {:?}\n",
+                    statement.sql, statement.params, statement.expected_rows
+                );
             }
         }
         Work::Migration { number, script, .. } => {

@@ -35,8 +35,11 @@ impl Run {
     }
 
     pub(super) fn step(mut self, Step { command, event }: &Step) -> Result<Self> {
-        let outputs = self.leader.apply(vec![command.clone()]);
-        let output = outputs.context("the leader stops")?.remove(0);
+        let output = self
+            .leader
+            .apply(vec![command.clone()])
+            .context("the leader stops")?
+            .remove(0);
         self.judge(command, &output)
             .context("plain SQLite has another output")?;
         self.outputs.push(output);
@@ -85,8 +88,10 @@ impl Run {
     }
 
     fn catch_up(&mut self) -> Result<()> {
-        let outputs = self.follower.apply(take(&mut self.pending));
-        let outputs = outputs.context("the follower stops")?;
+        let outputs = self
+            .follower
+            .apply(take(&mut self.pending))
+            .context("the follower stops")?;
 
         let expected = &self.outputs[self.outputs.len() - outputs.len()..];
         for (output, expected) in outputs.iter().zip(expected) {

@@ -1,4 +1,4 @@
-//! SQLite as the database of a node.
+//! `Engine`: implements raft-node's `Database` trait with SQLite.
 
 use std::path::{self, Path, PathBuf};
 
@@ -16,7 +16,8 @@ use crate::{Extensions, scan, schema, stack};
 #[cfg(test)]
 mod tests;
 
-/// The fields are dropped in this order, see [`Files`].
+/// The open SQLite database of a node. The order of the fields matters: `writer` must be dropped
+/// before `files`, see [`DatabaseFiles`].
 pub(crate) struct Engine {
     pub(crate) writer: Writer,
     pub(crate) files: Files,
@@ -46,7 +47,7 @@ impl Engine {
 
 impl Drop for Engine {
     fn drop(&mut self) {
-        // After a failure, the files are as after a crash.
+        // If closing fails, the next start recovers the files as after a crash.
         self.files.close(&self.writer.connection).ok();
     }
 }

@@ -1,5 +1,5 @@
-//! What a cluster does not let a test choose: the borders of batches, the time, and the moment of
-//! an image.
+//! Tests of `Engine` without a node, so that a test can choose the batch boundaries, the time, and
+//! the moment of an image.
 #![allow(clippy::unwrap_used, reason = "a test may fail so")]
 
 use std::cell::Cell;
@@ -127,7 +127,7 @@ fn apply_in_both_ways(extensions: &Extensions, commands: &[Command]) -> Vec<Outp
 
 /// Each command comes with whether it succeeds.
 fn assert_equal_outcomes(extensions: &Extensions, script: &[(Command, bool)]) {
-    let commands: Vec<Command> = script.iter().map(|(it, _)| it.clone()).collect();
+    let commands: Vec<Command> = script.iter().map(|(command, _)| command.clone()).collect();
     let outputs = apply_in_both_ways(extensions, &commands);
     for ((command, succeeds), output) in script.iter().zip(outputs) {
         assert_eq!(output.is_ok(), *succeeds, "{command:?}: {output:?}");
@@ -244,8 +244,8 @@ fn time_and_random_numbers_come_from_the_command() {
     }
 }
 
-/// Otherwise, members of two releases would report a difference during an upgrade. Even the text
-/// that creates our own tables counts.
+/// If the scanned content changed, members of two releases would report replica divergence during
+/// an upgrade. Even the SQL that creates our internal tables counts.
 #[test]
 fn the_form_of_the_content_does_not_change() {
     let (_dir, mut engine) = new_engine();
@@ -300,7 +300,10 @@ fn a_scan_sees_the_moment_of_its_start_and_finds_damage() {
     drop(engine);
     let file = dir.path().join(MAIN_FILE);
     let mut bytes = fs::read(&file).unwrap();
-    let needle = bytes.windows(6).position(|it| it == b"needle").unwrap();
+    let needle = bytes
+        .windows(6)
+        .position(|window| window == b"needle")
+        .unwrap();
     *bytes.get_mut(needle).unwrap() = b'N';
     fs::write(&file, bytes).unwrap();
 

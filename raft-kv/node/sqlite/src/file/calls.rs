@@ -1,9 +1,10 @@
-//! Finds calls of the replaced functions, which refuse their arguments only when they run.
+//! Finds the calls of replaced functions in a schema. Those functions reject their arguments only
+//! when they run, so an import has to try each call.
 
 use crate::functions::is_replaced;
 use crate::tokens::tokens;
 
-/// After these, a name with parentheses is a table or a module.
+/// The tokens after which a name with parentheses is a table or a module, and not a function call.
 const BEFORE_TABLES: [&str; 7] = [
     ".",
     "into",
@@ -14,8 +15,8 @@ const BEFORE_TABLES: [&str; 7] = [
     "with",
 ];
 
-/// A query for each such call in the SQL of a table or trigger. Its arguments are `NULL`, apart from
-/// plain strings.
+/// Returns a `SELECT` for each call of a replaced function in the SQL of a table or trigger. All
+/// arguments except string literals become `NULL`.
 pub(super) fn as_queries(sql: &str) -> Vec<String> {
     let sql = sql.to_ascii_lowercase();
     let tokens = Vec::from_iter(tokens(&sql));
@@ -34,7 +35,8 @@ pub(super) fn as_queries(sql: &str) -> Vec<String> {
     queries
 }
 
-/// `tokens` begin after the opening parenthesis.
+/// The arguments of a call, with `NULL` for all but string literals. `tokens` begin after the
+/// opening parenthesis.
 fn arguments<'a>(tokens: &[&'a str]) -> Vec<&'a str> {
     let mut arguments = Vec::new();
     let mut current = None;

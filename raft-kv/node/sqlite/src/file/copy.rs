@@ -1,4 +1,5 @@
-//! The copy of a source, and the changes that make it a first state or an ordinary file.
+//! `WorkingCopy`: a temporary copy of a source, which becomes the initial state of a cluster or an
+//! exported SQLite file.
 
 use std::path::{Path, PathBuf};
 
@@ -18,8 +19,8 @@ use crate::temp_files::TempFiles;
 use crate::wal::PAGE_BYTES;
 use crate::{Extensions, integrity, schema, seal};
 
-/// The copy needs no journal, because a failure discards it. The file must not choose the size of
-/// the cache.
+/// The pragmas for the working copy. It needs no journal, because a failure discards it. The source
+/// file must not choose the size of the cache.
 const SETTINGS: &str = "
     PRAGMA synchronous = OFF;
     PRAGMA journal_mode = OFF;
@@ -28,12 +29,13 @@ const SETTINGS: &str = "
     PRAGMA cache_size = -8000;
 ";
 
-/// Where a database comes from.
+/// Whether a source database comes from plain SQLite or from a cluster.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Origin {
-    /// Plain SQLite. An object that would stop working is refused.
+    /// The source is from plain SQLite. An object that would stop working in a cluster is rejected.
     Plain,
-    /// A cluster. An object that has failed there too must not hold up a recovery.
+    /// The source is from a cluster. An object that was already broken there must not block a
+    /// recovery.
     Cluster,
 }
 
@@ -44,12 +46,12 @@ pub(super) struct WorkingCopy<'a> {
     panics: Panics,
     _temp_files: TempFiles,
     origin: Origin,
-    /// None unless the source is of a node.
+    /// The last log entry that the source has applied, or `None` if it does not come from a node.
     pub(super) last_applied: Option<LogId>,
 }
 
 impl<'a> WorkingCopy<'a> {
-    /// Copies a source, without the tables of its node and SQLite's statistics.
+    /// Copies a source, and drops its node's internal tables and SQLite's statistics from the copy.
     pub(super) fn of(source: &'a Source, scratch: &'a Scratch) -> Result<Self, FileError> {
         let path = &source.path;
         let file = original::copy(path, scratch)?;
@@ -57,7 +59,7 @@ impl<'a> WorkingCopy<'a> {
         let temp_files = TempFiles::register(scratch.path());
         let (connection, panics) = open(&file, &source.extensions).at(path)?;
 
-        // Other files have no such tables.
+        // A plain SQLite file has none of our internal tables, so these reads may fail.
         let records = schema::records(&connection).unwrap_or_default();
         let last_applied = last_applied(records).at(path)?;
         let origin = if schema::migrations(&connection).is_ok() {
@@ -79,7 +81,8 @@ impl<'a> WorkingCopy<'a> {
         })
     }
 
-    /// Returns a file for the nodes of a new cluster.
+    /// Checks that the copy can be replicated, and returns the initial database file for the nodes
+    /// of a new cluster.
     pub(super) fn into_first_state(self) -> Result<PathBuf, FileError> {
         let Source {
             path,
@@ -97,7 +100,7 @@ impl<'a> WorkingCopy<'a> {
         schema::add_extensions(connection, &extensions.names()).at(path)?;
         adopt(connection, migrations).at(path)?;
 
-        // The sizes come first, because verifying holds each row in memory.
+        // Check the row sizes first, because the integrity check holds each row in memory.
         self.refuse(refusals::of_sizes(connection).at(path)?)?;
         for table in self.verify()? {
             self.reindex(table)?;
@@ -106,19 +109,19 @@ impl<'a> WorkingCopy<'a> {
         self.compact()
     }
 
-    /// Returns a file for any program.
+    /// Verifies and compacts the copy, and returns an ordinary SQLite file for an export.
     pub(super) fn into_ordinary_file(self) -> Result<PathBuf, FileError> {
         self.verify()?;
         merge_text_indexes(&self.connection).at(&self.source.path)?;
         self.compact()
     }
 
-    fn refuse(&self, refusals: Vec<Refusal>) -> Result<(), FileError> {
-        if refusals.is_empty() {
+    fn refuse(&self, objects: Vec<Refusal>) -> Result<(), FileError> {
+        if objects.is_empty() {
             return Ok(());
         }
         let path = self.source.path.clone();
-        Err(FileError::Refused { path, refusals })
+        Err(FileError::Refused { path, objects })
     }
 
     /// Returns the tables that disagree with their indexes in a way that SQL can cause.
@@ -127,7 +130,8 @@ impl<'a> WorkingCopy<'a> {
         self.panics.check().and(checked).at(&self.source.path)
     }
 
-    /// A disk or another function may be the cause too. All new nodes would then miss the same rows.
+    /// Rebuilds the indexes of a table that disagree with its rows. A disk or a changed function
+    /// may be the cause too, and every new node would then import the same incomplete index.
     fn reindex(&self, table: String) -> Result<(), FileError> {
         match self
             .connection
@@ -141,7 +145,8 @@ impl<'a> WorkingCopy<'a> {
         }
     }
 
-    /// Unlike `VACUUM`, `VACUUM INTO` keeps all rowids, and needs no temporary file.
+    /// Writes a compact copy of the database, and returns its path. Unlike `VACUUM`, `VACUUM INTO`
+    /// keeps all rowids, and needs no temporary file.
     fn compact(self) -> Result<PathBuf, FileError> {
         let path = &self.source.path;
         let (compact, _) = self.scratch.create_file("compact.sqlite")?;
@@ -167,7 +172,8 @@ fn open(file: &Path, extensions: &Extensions) -> rusqlite::Result<(Connection, P
     Ok((connection, panics))
 }
 
-/// Keeps recorded migrations, and any table of the program that only has a name like ours.
+/// Drops our internal tables. Keeps the recorded migrations, and any table of the application that
+/// only has the same name as one of ours.
 fn drop_own_tables(connection: &Connection) -> rusqlite::Result<()> {
     let model = Connection::open_in_memory()?;
     schema::create(&model)?;
@@ -188,7 +194,8 @@ fn drop_own_tables(connection: &Connection) -> rusqlite::Result<()> {
     Ok(())
 }
 
-/// A cluster cannot renew them, and their samples may be of deleted rows.
+/// Drops the statistics of `ANALYZE`. A cluster cannot update them, and their samples may contain
+/// deleted rows.
 fn drop_statistics(connection: &Connection) -> rusqlite::Result<()> {
     for number in 1..=4 {
         connection.execute_batch(&format!("DROP TABLE IF EXISTS sqlite_stat{number}"))?;
@@ -196,13 +203,13 @@ fn drop_statistics(connection: &Connection) -> rusqlite::Result<()> {
     Ok(())
 }
 
-/// Old schemas have strings in double quotes, which a node takes for names. SQLite corrects them
-/// in the whole schema when any column is renamed. With a writable schema, it passes over views
-/// and triggers that have errors.
+/// Rewrites the schema's double-quoted strings, which a node would take for identifiers. SQLite
+/// corrects them in the whole schema when any column is renamed. With a writable schema, it skips
+/// views and triggers that have errors.
 fn use_single_quotes(connection: &Connection) -> rusqlite::Result<()> {
     connection.execute_batch("CREATE TABLE raft_sqlite_quotes (a); PRAGMA writable_schema = ON")?;
     match connection.execute_batch("ALTER TABLE raft_sqlite_quotes RENAME a TO b") {
-        // The trial names the object that is in the way.
+        // The schema check will report the object that causes this error.
         Err(error) if rejection(&error).is_some() => {}
         renamed => renamed?,
     }
@@ -219,8 +226,8 @@ fn adopt(connection: &Connection, migrations: &[String]) -> rusqlite::Result<()>
     Ok(())
 }
 
-/// FTS5 keeps the words of deleted rows until it merges its index. Of SQLite's virtual tables, only
-/// it has such a shadow table.
+/// Merges each FTS5 index, which removes the words of deleted rows. Of SQLite's virtual tables,
+/// only FTS5 has a shadow table that ends in `_idx`.
 fn merge_text_indexes(connection: &Connection) -> rusqlite::Result<()> {
     let select = "SELECT substr(name, 1, length(name) - length('_idx')) FROM pragma_table_list
                   WHERE type = 'shadow' AND name GLOB '*_idx'";
@@ -233,7 +240,7 @@ fn merge_text_indexes(connection: &Connection) -> rusqlite::Result<()> {
     Ok(())
 }
 
-/// The first column of a query.
+/// Runs a query, and returns the first column of each row as a string.
 pub(super) fn texts(
     connection: &Connection,
     select: &str,

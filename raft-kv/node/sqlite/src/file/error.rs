@@ -1,4 +1,4 @@
-//! Why a restore or an export fails.
+//! `FileError`: the errors of a restore or an export.
 
 use std::path::{Path, PathBuf};
 use std::{fmt, io};
@@ -13,39 +13,39 @@ use crate::failure::Failure;
 #[non_exhaustive]
 pub enum FileError {
     /// The database contains something that a cluster cannot replicate.
-    #[error("{} cannot be replicated; change the following in a copy of it, and restore that:{}", path.display(), lines(refusals))]
+    #[error("{} cannot be replicated; change the following in a copy of it, and restore that:{}", path.display(), bullet_list(objects))]
     Refused {
-        /// The source.
+        /// The path of the source database.
         path: PathBuf,
         /// The objects to change. The rows are checked only once the schema has passed.
-        refusals: Vec<Refusal>,
+        objects: Vec<Refusal>,
     },
     /// The database is corrupt or incomplete.
     #[error("{} is not intact: {why}; use another copy. Or open a copy with sqlite3: `REINDEX` repairs an index, and `.recover` saves what is left of the tables", path.display())]
     Damaged {
-        /// The source.
+        /// The path of the source database.
         path: PathBuf,
-        /// What is wrong.
+        /// A description of the corruption.
         why: String,
     },
     /// SQLite has failed for another reason.
     #[error("cannot copy {}: {why}; that needs space for two copies, and the functions and collations of the schema in `Source::extensions`", path.display())]
     Sqlite {
-        /// The source.
+        /// The path of the source database.
         path: PathBuf,
-        /// SQLite's message.
+        /// SQLite's error message.
         why: String,
     },
-    /// A program uses the source, or writes to the same target.
+    /// Another process or a running node uses the source, or writes to the same target.
     #[error("{} is in use; stop its program, and try again", .0.display())]
     InUse(PathBuf),
-    /// The target exists, or a journal that SQLite would apply to it.
+    /// The target file already exists, or a journal exists that SQLite would apply to it.
     #[error("{} already exists; choose another name, or move it away", .0.display())]
     Exists(PathBuf),
     /// A file cannot be read or written.
     #[error("{}: {source}", path.display())]
     Io {
-        /// The file.
+        /// The path of the file that cannot be read or written.
         path: PathBuf,
         /// The error of the operating system.
         r#source: io::Error,
@@ -61,13 +61,13 @@ pub enum FileError {
 pub struct Refusal {
     /// The name of the table, index, view or trigger.
     pub name: String,
-    /// The reason.
+    /// Why a cluster cannot replicate the object.
     pub why: String,
 }
 
-fn lines(refusals: &[Refusal]) -> String {
+fn bullet_list(objects: &[Refusal]) -> String {
     let line = |Refusal { name, why }: &Refusal| format!("\n- {name}: {why}");
-    refusals.iter().map(line).collect()
+    objects.iter().map(line).collect()
 }
 
 impl From<RestoreError> for FileError {
@@ -76,14 +76,14 @@ impl From<RestoreError> for FileError {
     }
 }
 
-/// Like `Display`, because this is what `main` and `unwrap` print.
+/// Prints the `Display` message, because `main` and `unwrap` show errors with `Debug`.
 impl fmt::Debug for FileError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         fmt::Display::fmt(self, f)
     }
 }
 
-/// Adds the file to an error.
+/// Converts an error to a [`FileError`] that names the affected path.
 pub(super) trait At<T> {
     fn at(self, path: &Path) -> Result<T, FileError>;
 }

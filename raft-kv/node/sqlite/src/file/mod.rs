@@ -1,9 +1,9 @@
-//! Ordinary SQLite files in, and out.
+//! Imports and exports ordinary SQLite files, by working on a temporary copy.
 //!
-//! Both ways take the same steps: copy the source, remove what belongs to its node, verify the
-//! copy, and compact it. SQLite opens only the copy, because even a reader changes files when it
-//! recovers a journal. The steps use neither time nor random numbers, so equal sources give equal
-//! bytes. The nodes of a new cluster compare those.
+//! Both directions take the same steps: copy the source, remove its node's internal tables, verify
+//! the copy, and compact it. SQLite opens only the copy, because even a reader changes files when
+//! it recovers a journal. The steps use neither time nor random numbers, so equal sources give
+//! equal bytes, which the nodes of a new cluster compare.
 
 mod calls;
 mod copy;
@@ -32,11 +32,13 @@ pub use error::{FileError, Refusal};
 use scratch::Scratch;
 use target::Target;
 
-/// In the data directory. No node starts while it exists, and the error shows this name.
+/// The scratch directory of a restore, within the data directory. No node starts while it exists,
+/// and the error shows this name.
 const IMPORT_DIR: &str = "unfinished-restore";
 
-/// A database that no program is using: an SQLite file, a [backup](Sqlite::backup), or the data
-/// directory of a stopped node. It is only read, together with the journal or WAL beside it.
+/// The source of a restore or an export: an SQLite file, a [backup](Sqlite::backup), or the data
+/// directory of a stopped node. No process may be using it. It is only read, together with the
+/// journal or WAL beside it.
 ///
 /// [`restore`](Self::restore) and [`export`](Self::export) block. They need free space for two
 /// copies where they write, and little memory.
@@ -47,7 +49,7 @@ pub struct Source {
     migrations: Vec<String>,
 }
 
-/// What an exported file contains. Its `Display` output says which writes it may lack.
+/// Describes an exported file. Its `Display` output says which writes the file may lack.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Exported {
@@ -55,7 +57,7 @@ pub struct Exported {
     /// cluster, the one with the highest index has the most writes. `None` if the source did not
     /// come from a node.
     pub last: Option<LogId>,
-    /// The size of the file.
+    /// The size of the exported file.
     pub bytes: u64,
 }
 
@@ -72,7 +74,7 @@ pub fn restore(config: &NodeConfig, source: impl AsRef<Path>) -> Result<Summary,
 }
 
 impl Source {
-    /// Names the file or the directory.
+    /// Creates a source from the path of a file or a data directory.
     pub fn new(path: impl AsRef<Path>) -> Self {
         Self {
             path: path.as_ref().to_owned(),
@@ -116,7 +118,7 @@ impl Source {
         let file = File::open(&compact).at(&compact)?;
         let bytes = file.metadata().at(&compact)?.len();
 
-        // The data directory has to be empty again. The open file outlasts its name.
+        // The import needs an empty data directory. The open file stays readable after its removal.
         drop(scratch);
         let mut summary =
             import.finish(Image::new().with_file(MAIN_FILE, Arc::new(file), bytes))?;
@@ -126,8 +128,8 @@ impl Source {
 
     /// Saves the database as a new SQLite file, like [`Sqlite::export`].
     ///
-    /// From a stopped node, the file has what that node had applied. It lacks all later writes,
-    /// even if they were acknowledged or are in the node's log.
+    /// An export of a stopped node has the writes that the node had applied. It lacks all later
+    /// writes, even if they were acknowledged or are in the node's log.
     ///
     /// # Errors
     /// See [`FileError`]. No file is created on failure.
@@ -137,7 +139,7 @@ impl Source {
     }
 }
 
-/// Exports through a backup, so that the node holds no long read.
+/// Exports a running cluster's database. It works on a backup, so that the node holds no long read.
 pub(crate) async fn export_cluster(
     db: &Sqlite,
     extensions: Extensions,

@@ -1,4 +1,5 @@
-//! Finds the files of a source, and copies them. Nothing else touches the source.
+//! Finds the files of a restore's or export's source, and copies them. No other module accesses the
+//! source.
 
 use std::fs::File;
 use std::io::{self, ErrorKind, Read};
@@ -14,12 +15,12 @@ use super::scratch::Scratch;
 use crate::seal::NOTE_SUFFIX;
 use crate::wal::MAIN_FILE;
 
-/// The files of a database have the name of the main file, with these endings.
+/// The suffixes that the files of a database append to the name of the main file.
 pub(super) const SUFFIXES: [&str; 4] = ["", "-journal", "-wal", NOTE_SUFFIX];
-/// The first bytes of a main file.
+/// The first bytes of an SQLite database file.
 const MAGIC: &[u8] = b"SQLite format 3\0";
 
-/// What shows that a file has changed.
+/// The size and modification time of a file, which show whether it has changed.
 #[derive(PartialEq)]
 struct Version {
     suffix: &'static str,
@@ -27,7 +28,7 @@ struct Version {
     modified: SystemTime,
 }
 
-/// The main file of a source. None if it can only be a backup.
+/// Finds the main SQLite file of a source. Returns `None` if the source can only be a backup.
 pub(super) fn main_file(source: &Path) -> Result<Option<PathBuf>, FileError> {
     let file = if source.join(MAIN_FILE).exists() {
         source.join(MAIN_FILE)
@@ -39,7 +40,7 @@ pub(super) fn main_file(source: &Path) -> Result<Option<PathBuf>, FileError> {
         return Ok(None);
     };
 
-    // The journal is beside the target of a link.
+    // Resolve symbolic links, because the journal is beside the link's target.
     let file = file.canonicalize().at(&file)?;
     check_stopped(&file)?;
     if has_magic(&file).at(&file)? {
@@ -75,14 +76,14 @@ fn copy_files(main: &Path, scratch: &Scratch) -> Result<(), FileError> {
         io::copy(&mut original, &mut copy).at(&to)?;
     }
 
-    // The copy could have parts of different transactions.
+    // If the source has changed meanwhile, the copy may mix different transactions.
     if versions(main)? != before {
         return Err(FileError::InUse(main.to_owned()));
     }
     Ok(())
 }
 
-/// Refuses the file of a running node. If that is in this process, even opening and closing the
+/// Rejects the file of a running node. If the node is in this process, even opening and closing the
 /// file would release SQLite's locks.
 fn check_stopped(main: &Path) -> Result<(), FileError> {
     if main.ends_with(Path::new(DATABASE_DIR).join(MAIN_FILE))
@@ -101,7 +102,7 @@ fn has_magic(file: &Path) -> io::Result<bool> {
     Ok(start == MAGIC)
 }
 
-/// One for each file that exists.
+/// Returns the size and modification time of each existing file of the database.
 fn versions(main: &Path) -> Result<Vec<Version>, FileError> {
     let mut versions = Vec::new();
     for suffix in SUFFIXES {

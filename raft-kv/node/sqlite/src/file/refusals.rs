@@ -1,4 +1,5 @@
-//! Finds rows that no write of a cluster could have made.
+//! Checks the rows of an imported database for oversized rows, exhausted rowids and broken foreign
+//! keys, which no write in a cluster could produce.
 
 use rusqlite::{Connection, OptionalExtension, Result};
 
@@ -9,7 +10,8 @@ use crate::guard::SEQUENCE_TABLE;
 use crate::scan::quote;
 use crate::writer::VALUE_BYTES_MAX;
 
-/// Names the tables and indexes with a row that writes could not read. This loads no row.
+/// Returns the tables and indexes with a row that is too large for writes to read. This loads no
+/// row.
 pub(super) fn of_sizes(connection: &Connection) -> Result<Vec<Refusal>> {
     let select = "SELECT name FROM dbstat WHERE aggregate = TRUE AND mx_payload > ?";
     let refusal = |name| Refusal {
@@ -23,7 +25,7 @@ pub(super) fn of_sizes(connection: &Connection) -> Result<Vec<Refusal>> {
     Ok(names.into_iter().map(refusal).collect())
 }
 
-/// Names the tables with a rowid that is too high, or with a broken foreign key.
+/// Returns the tables with a rowid that is too high, or with a broken foreign key.
 pub(super) fn of_keys(connection: &Connection, origin: Origin) -> Result<Vec<Refusal>> {
     let select = "SELECT name FROM sqlite_schema WHERE type = 'table' AND rootpage > 0";
     let mut refusals = Vec::new();
@@ -41,7 +43,8 @@ pub(super) fn of_keys(connection: &Connection, origin: Origin) -> Result<Vec<Ref
 }
 
 fn high_rowid(connection: &Connection, table: &str) -> Result<Option<String>> {
-    // Columns may hide the names of the rowid. A primary key without an index is another name.
+    // Find a name for the rowid. Columns may shadow its built-in names, and a primary key without
+    // an index is an alias for it.
     let names = "
         SELECT column1 FROM (VALUES ('rowid'), ('_rowid_'), ('oid')), pragma_table_list(?1)
         WHERE NOT wr AND column1 NOT IN (SELECT lower(name) FROM pragma_table_xinfo(?1))
@@ -66,8 +69,8 @@ fn high_rowid(connection: &Connection, table: &str) -> Result<Option<String>> {
     )))
 }
 
-/// SQLite enforces no foreign keys unless a program asks for it. In a cluster, a broken one would
-/// fail each migration.
+/// Describes a broken foreign key of `table`, if there is one. Plain SQLite enforces foreign keys
+/// only on request. In a cluster, a broken key would fail each migration.
 fn broken_key(connection: &Connection, table: &str, origin: Origin) -> Result<Option<String>> {
     let select = "SELECT parent FROM pragma_foreign_key_check(?)";
     let parent = connection.query_row(select, [table], |row| row.get::<_, String>(0));

@@ -1,7 +1,7 @@
-//! The directory for the copies of one restore or export.
+//! The scratch directory for the temporary copies of one restore or export.
 //!
-//! Its name is fixed, so that the next attempt removes what a killed one has left. A lock tells
-//! that from an attempt that still runs.
+//! Its name is fixed, so that the next attempt removes what a killed attempt has left. A lock
+//! distinguishes an abandoned directory from one that is still in use.
 
 use std::fs::{self, File};
 use std::path::{self, Path, PathBuf};
@@ -12,10 +12,10 @@ use super::error::{At, FileError};
 
 type Lock = <OsFiles as Files>::Lock;
 
-/// Removes the directory when it is dropped.
+/// A locked scratch directory, which is removed when this value is dropped.
 pub(super) struct Scratch {
     dir: PathBuf,
-    /// The directory above it, if that was created for it.
+    /// The parent directory, if it was created only for the scratch directory.
     new_parent: Option<PathBuf>,
     lock: Option<Lock>,
 }
@@ -40,7 +40,8 @@ impl Scratch {
         })
     }
 
-    /// If `parent` is missing, this also creates that, for as long as the scratch directory exists.
+    /// Creates the scratch directory `name` in `parent`. If `parent` is missing, it is created too,
+    /// and is removed with the scratch directory.
     pub(super) fn within(parent: &Path, name: &str) -> Result<Self, FileError> {
         let is_new = !parent.exists();
         OsFiles.create_dir(parent).at(parent)?;
@@ -70,10 +71,11 @@ impl Scratch {
 
 impl Drop for Scratch {
     fn drop(&mut self) {
-        // Some file systems remove no directory with an open file.
+        // Release the lock first, because some file systems cannot remove a directory with an open
+        // file.
         drop(self.lock.take());
 
-        // If this fails, the next attempt reports it.
+        // If the removal fails, the next restore or export reports the error.
         let _ = fs::remove_dir_all(&self.dir);
         if let Some(parent) = &self.new_parent {
             let _ = fs::remove_dir(parent);

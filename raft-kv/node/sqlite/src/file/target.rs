@@ -1,4 +1,4 @@
-//! The file of an export. It gets its name only when it is complete and durable.
+//! The output file of an export. It gets its final name only when it is complete and durable.
 
 use std::fs;
 use std::path::{self, Path, PathBuf};
@@ -11,7 +11,8 @@ use super::scratch::Scratch;
 
 pub(super) struct Target {
     path: PathBuf,
-    /// Beside the file, and so on its file system.
+    /// The scratch directory. It is beside the target, so that a rename stays within one file
+    /// system.
     pub(super) scratch: Scratch,
 }
 
@@ -26,7 +27,7 @@ impl Target {
         Ok(Self { path, scratch })
     }
 
-    /// Makes a file of the scratch directory the target. Returns its size.
+    /// Syncs a file of the scratch directory, and renames it to the target. Returns its size.
     pub(super) fn finish(&self, complete: &Path) -> Result<u64, FileError> {
         let path = &self.path;
         let file = OsFiles.open(complete).at(path)?;
@@ -42,7 +43,8 @@ impl Target {
     }
 }
 
-/// SQLite would apply the journal of an earlier file to the new one, and so damage it.
+/// Fails if the target or one of its journal files exists. SQLite would apply the journal of an
+/// earlier file to the new one, and so corrupt it.
 fn check_unused(path: &Path) -> Result<(), FileError> {
     for suffix in SUFFIXES {
         let file = with_suffix(path, suffix);

@@ -1,7 +1,9 @@
-//! Creates the schema of a source on trial, with the writer of a node and an empty database.
+//! Checks that a source's schema can be replicated, by creating it in an empty database with a
+//! node's writer.
 //!
-//! So a file may contain what a write may create, and those rules stay in one place. SQLite looks
-//! into defaults, views and triggers only when they are used, so the trial also uses them.
+//! An imported file may thus contain exactly what a write may create, and those rules stay in one
+//! place. SQLite checks defaults, views and triggers only when they are used, so the check also
+//! uses them.
 
 use std::path::Path;
 
@@ -16,7 +18,7 @@ use crate::tokens::without_comments;
 use crate::writer::Writer;
 use crate::{Error, Extensions, Statement, schema};
 
-/// The objects of the program, each after the kinds that it may need.
+/// Selects the application's schema objects, each after the kinds of objects that it may depend on.
 const OBJECTS: &str = "
     SELECT type, name, tbl_name, sql,
         type = 'table' AND name IN (SELECT name FROM pragma_table_list WHERE type = 'shadow') AS shadow
@@ -24,7 +26,7 @@ const OBJECTS: &str = "
     WHERE name NOT GLOB 'sqlite_*' AND name != ?
     ORDER BY type = 'trigger', type != 'table', shadow, rowid";
 
-/// A query for each default of a table.
+/// Generates a `SELECT` for each column default of a table.
 const DEFAULTS: &str =
     "SELECT 'SELECT ' || dflt_value FROM pragma_table_info(?) WHERE dflt_value IS NOT NULL";
 
@@ -42,7 +44,8 @@ struct Trial<'a> {
     writer: Writer,
 }
 
-/// Names the objects of `source` that a cluster cannot have. The trial overwrites the file `empty`.
+/// Returns the schema objects of `source` that a cluster cannot replicate. The check overwrites
+/// `empty_file`.
 pub(super) fn of_schema(
     source: &Connection,
     origin: Origin,
@@ -55,7 +58,7 @@ pub(super) fn of_schema(
     for object in objects(source)? {
         if refusals
             .iter()
-            .any(|it| it.name.eq_ignore_ascii_case(&object.table))
+            .any(|rejected| rejected.name.eq_ignore_ascii_case(&object.table))
         {
             continue;
         }
@@ -99,7 +102,7 @@ impl<'a> Trial<'a> {
         if object.is_shadow {
             return self.check_shadow(&object.name);
         }
-        // A migration may have any words in its comments.
+        // Remove the comments, in which a migration may use reserved names.
         let created = self.run(&without_comments(&object.sql))?;
         if created.is_some() || origin == Origin::Cluster {
             return Ok(created);
@@ -116,7 +119,8 @@ impl<'a> Trial<'a> {
         }
     }
 
-    /// SQLite knows the tables of a virtual table only by their names, and lets no write change them.
+    /// Rejects an ordinary table that has the name of a shadow table. SQLite recognizes the shadow
+    /// tables of a virtual table only by their names, and lets no write change them.
     fn check_shadow(&self, name: &str) -> Result<Option<Rejection>, Failure> {
         let select = "SELECT 1 FROM sqlite_schema WHERE name = ? COLLATE NOCASE";
         let mut select = self.writer.connection.prepare(select)?;
@@ -128,7 +132,8 @@ impl<'a> Trial<'a> {
         Ok(Some(Rejection::Refused(why)))
     }
 
-    /// Queries may use more than writes, so this does not ask the writer.
+    /// Rejects a view that needs a missing function or collation. The view is prepared on the
+    /// source, because queries may use more functions than the writer allows.
     fn check_view(&self, name: &str) -> Option<Rejection> {
         let select = self
             .source
@@ -136,18 +141,19 @@ impl<'a> Trial<'a> {
         rejection(&select.err()?).filter(lacks_extension)
     }
 
-    /// `uses` are statements that use the object, and change nothing.
+    /// Checks an object by running `uses`, which are statements that use it but change nothing, and
+    /// by trying its function calls.
     fn check_uses(
         &mut self,
         object: &Object,
         uses: Vec<String>,
     ) -> Result<Option<Rejection>, Failure> {
         for sql in [uses, calls::as_queries(&object.sql)].concat() {
-            // Any other error is one in plain SQLite too.
+            // Ignore other errors, because they occur in plain SQLite too.
             if let Some(rejection) = self.run(&sql)?
                 && (matches!(rejection, Rejection::Refused(_)) || lacks_extension(&rejection))
             {
-                // Otherwise, the next trigger of its table would be blamed too.
+                // Drop the object, or the next trigger of its table would be blamed too.
                 self.run(&format!("DROP {} {}", object.kind, quote(&object.name)))?;
                 return Ok(Some(rejection));
             }
@@ -159,7 +165,7 @@ impl<'a> Trial<'a> {
         // A view with an error has no columns.
         let select = "SELECT name FROM pragma_table_info(?)";
         let columns = texts(self.source, select, [&trigger.table]).unwrap_or_default();
-        let columns = Vec::from_iter(columns.iter().map(|it| quote(it))).join(", ");
+        let columns = Vec::from_iter(columns.iter().map(|column| quote(column))).join(", ");
 
         let table = quote(&trigger.table);
         vec![
@@ -170,8 +176,9 @@ impl<'a> Trial<'a> {
     }
 
     fn run(&mut self, sql: &str) -> Result<Option<Rejection>, Failure> {
-        let statement = Statement::new(sql, ()).bind();
-        let statement = statement.expect("it has no parameters to convert");
+        let statement = Statement::new(sql, ())
+            .bind()
+            .expect("the statement has no parameters to convert");
         self.apply(Work::Transaction(vec![statement]))
     }
 
@@ -191,7 +198,8 @@ impl<'a> Trial<'a> {
     }
 }
 
-/// SQLite has no code for a missing function.
+/// Whether the rejection is about a missing function or collation. This matches the message,
+/// because SQLite has no error code for that.
 fn lacks_extension(rejection: &Rejection) -> bool {
     let Rejection::Sql(message) = rejection else {
         return false;

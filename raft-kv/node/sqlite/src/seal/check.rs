@@ -1,4 +1,5 @@
-//! Compares the stamps of the main file, of the WAL and of the note.
+//! Verifies that a database's files belong together, by comparing the transaction stamps of the
+//! main file, the WAL and the checkpoint marker.
 
 use std::fs::{self, File};
 use std::io::{self, ErrorKind};
@@ -12,17 +13,17 @@ use super::{NOTE_SUFFIX, Note, Stamp, beside, frames};
 use crate::failure::{Failure, rejection};
 use crate::wal::committed_frames;
 
-/// Fails with [`Fault::Damaged`] unless the files show the state after one transaction. It may be
-/// an old one. Files without stamps pass. Neither the main file nor the WAL is changed.
+/// Fails with [`Fault::Corrupt`] unless the files show the state after some transaction, which may
+/// be an old one. Files without stamps pass. Neither the main file nor the WAL is changed.
 ///
-/// Returns the last stamp, with the base for the next one.
+/// Returns the last stamp, with the base id for the next one.
 pub(crate) fn check(main_file: &Path) -> Result<Stamp, Failure> {
     if !exists(main_file)? {
         return Ok(Stamp::default());
     }
 
-    let note = unless_missing(fs::read(beside(main_file, NOTE_SUFFIX)))?;
-    let note = note.as_deref().and_then(Note::decode);
+    let marker_bytes = unless_missing(fs::read(beside(main_file, NOTE_SUFFIX)))?;
+    let note = marker_bytes.as_deref().and_then(Note::decode);
     let alone = open(main_file, "immutable=1")?;
     // During a checkpoint, the main file alone may be unreadable.
     let main = unless_unreadable(Stamp::read(&alone))?.unwrap_or_default();
@@ -30,11 +31,12 @@ pub(crate) fn check(main_file: &Path) -> Result<Stamp, Failure> {
 
     match note {
         Some(note) if !note.is_complete => check_interrupted(main, wal, note.target, &alone),
-        _ => check_complete(main, wal.unwrap_or(main), note.map(|it| it.target)),
+        _ => check_complete(main, wal.unwrap_or(main), note.map(|note| note.target)),
     }
 }
 
-/// The main file should be whole. `last` is the stamp that shows with the WAL.
+/// Checks the stamps when no checkpoint was interrupted, so that the main file is consistent by
+/// itself. `last_stamp` is the stamp that SQLite reads with the WAL applied.
 fn check_complete(main: Stamp, last: Stamp, target: Option<Stamp>) -> Result<Stamp, Failure> {
     let has_target = target.is_none_or(|target| last.number >= target.number);
     if has_target && (main.id == last.base || main.id == last.id) {
@@ -52,7 +54,8 @@ fn check_complete(main: Stamp, last: Stamp, target: Option<Stamp>) -> Result<Sta
     }))
 }
 
-/// The main file may have any of the pages that the WAL has up to `target`.
+/// Checks the stamps after an interrupted checkpoint. The main file may have any of the pages that
+/// the WAL has up to `target`.
 fn check_interrupted(
     main: Stamp,
     wal: Option<Stamp>,
@@ -60,7 +63,8 @@ fn check_interrupted(
     alone: &Connection,
 ) -> Result<Stamp, Failure> {
     let last = wal.unwrap_or(main);
-    // Only another program, which has merged the whole WAL, brings the main file beyond the target.
+    // The main file can be beyond the target only if another process has checkpointed the whole
+    // WAL.
     let has_target = last.number > target.number || wal == Some(target);
     if !has_target || last.base != target.base {
         return Err(mismatch(
@@ -69,7 +73,7 @@ fn check_interrupted(
         ));
     }
 
-    // A mix of pages may lead to no stamp, or to an old one on a page that was free.
+    // A partly checkpointed main file may show no stamp, or an old stamp on a page that was free.
     let fits = main == Stamp::default() || main.id == last.base || main.base == last.base;
     if !fits && is_whole(alone)? {
         return Err(mismatch("the WAL continues another main file"));
@@ -77,11 +81,12 @@ fn check_interrupted(
     Ok(last)
 }
 
-/// Whether there is a database. SQLite would take a lost main file for a new one, and delete the WAL.
+/// Whether a database exists. Fails if its main file is lost or empty, because SQLite would create
+/// a new one, and delete the WAL.
 fn exists(main_file: &Path) -> Result<bool, Failure> {
     let has_others = ["-wal", "-shm", NOTE_SUFFIX]
         .iter()
-        .any(|it| beside(main_file, it).exists());
+        .any(|suffix| beside(main_file, suffix).exists());
     match length(main_file)? {
         Some(1..) => Ok(true),
         None if !has_others => Ok(false),
@@ -92,7 +97,7 @@ fn exists(main_file: &Path) -> Result<bool, Failure> {
     }
 }
 
-/// The stamp of its last transaction, if it has any transaction.
+/// The stamp of the WAL's last transaction, or `None` if the WAL has no transaction.
 fn stamp_of_wal(main_file: &Path, main: Stamp) -> Result<Option<Stamp>, Failure> {
     let wal = beside(main_file, "-wal");
     if length(&wal)?.is_none_or(|bytes| bytes == 0) {
@@ -108,7 +113,8 @@ fn stamp_of_wal(main_file: &Path, main: Stamp) -> Result<Option<Stamp>, Failure>
         return Ok(None);
     }
 
-    // The stamp of the main file also shows through a WAL that has only other pages.
+    // SQLite also reads the main file's stamp if the WAL has only other pages, so check that the
+    // WAL contains the stamp.
     match committed_frames(&both)? {
         0 => Ok(None),
         total if frames::contain(&File::open(wal)?, 0..total, &last.encode())? => Ok(Some(last)),
@@ -116,13 +122,13 @@ fn stamp_of_wal(main_file: &Path, main: Stamp) -> Result<Option<Stamp>, Failure>
     }
 }
 
-/// Whether the pages of a database fit each other. This may read all of them.
+/// Whether a database passes SQLite's `quick_check`. This may read all of its pages.
 fn is_whole(connection: &Connection) -> Result<bool, Failure> {
     let verdict = connection.query_row("PRAGMA quick_check(1)", [], |row| row.get::<_, String>(0));
     Ok(unless_unreadable(verdict)?.is_some_and(|verdict| verdict == "ok"))
 }
 
-/// Opens a database with a parameter of SQLite's URIs. `immutable=1` ignores the WAL.
+/// Opens a database read-only, with one of SQLite's URI parameters. `immutable=1` ignores the WAL.
 fn open(main_file: &Path, parameter: &str) -> rusqlite::Result<Connection> {
     let path = main_file.as_os_str().as_encoded_bytes();
     let path: Vec<String> = path.iter().map(|byte| format!("%{byte:02x}")).collect();
@@ -131,12 +137,13 @@ fn open(main_file: &Path, parameter: &str) -> rusqlite::Result<Connection> {
     let flags = OpenFlags::SQLITE_OPEN_READ_ONLY | OpenFlags::SQLITE_OPEN_URI;
     let connection = Connection::open_with_flags(uri, flags)?;
     connection.set_db_config(DbConfig::SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, true)?;
-    // With this, SQLite also reads a file that is shorter than its header says.
+    // With a writable schema, SQLite also reads a file that is shorter than its header says.
     connection.set_db_config(DbConfig::SQLITE_DBCONFIG_WRITABLE_SCHEMA, true)?;
     Ok(connection)
 }
 
-/// None if the content of the files causes the error.
+/// Converts an error that the content of the files has caused to `None`, and passes on other
+/// errors.
 fn unless_unreadable<T>(result: rusqlite::Result<T>) -> Result<Option<T>, Failure> {
     match result {
         Ok(value) => Ok(Some(value)),
@@ -149,7 +156,7 @@ fn unless_unreadable<T>(result: rusqlite::Result<T>) -> Result<Option<T>, Failur
 }
 
 fn length(file: &Path) -> io::Result<Option<u64>> {
-    unless_missing(fs::metadata(file).map(|it| it.len()))
+    unless_missing(fs::metadata(file).map(|metadata| metadata.len()))
 }
 
 fn unless_missing<T>(result: io::Result<T>) -> io::Result<Option<T>> {

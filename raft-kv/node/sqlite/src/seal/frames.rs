@@ -10,12 +10,12 @@ use raft_node::database::Fault;
 use crate::failure::Failure;
 use crate::wal::{FRAME_BYTES, WAL_HEADER_BYTES};
 
-/// Where the checksum is, in the header of the WAL and in that of a frame.
+/// The offsets of the checksum in the WAL's header and in a frame's header.
 const HEADER_CHECKSUM_AT: u64 = 24;
 const FRAME_CHECKSUM_AT: u64 = 16;
 
-/// Verifies the checksums of these frames. SQLite does that only at a start, so a checkpoint would
-/// copy a damaged frame to the main file, where nothing can detect it.
+/// Verifies the checksums of these frames. SQLite does that only at startup, so a checkpoint would
+/// copy a corrupt frame to the main file, where nothing can detect it.
 pub(super) fn verify(wal: &File, frames: Range<u64>) -> Result<(), Failure> {
     let mut magic = [0; 4];
     read(wal, 0, &mut magic)?;
@@ -42,7 +42,7 @@ pub(super) fn verify(wal: &File, frames: Range<u64>) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Whether one of these frames contains the bytes. Begins with the last one.
+/// Whether one of these frames contains `bytes`. Searches from the last frame backwards.
 pub(super) fn contain(wal: &File, frames: Range<u64>, bytes: &[u8]) -> Result<bool, Failure> {
     let mut frame = [0; FRAME_BYTES as usize];
     for number in frames.rev() {

@@ -1,21 +1,24 @@
-//! Proves that the main file and the WAL belong together.
+//! Detects a main file and a write-ahead log (WAL) that do not belong together.
 //!
-//! SQLite lays the valid start of any WAL over any main file. The result may mix the pages of two
-//! moments, so that the applied index does not fit the rows. Two things let [`check`] notice that:
+//! SQLite applies the valid prefix of any WAL to any main file. The result may mix the pages of two
+//! states, so that the applied index does not match the rows. Two kinds of metadata let
+//! [`verify_files_match`] detect that:
 //!
-//! - Each transaction stores a [`Stamp`]. It names the state that its WAL continues.
-//! - A [`Note`] says how far the last checkpoint goes, and whether it is complete. Until it is, the
-//!   main file alone is such a mix. A clean stop leaves neither a WAL nor a note.
+//! - Each transaction stores a [`TransactionStamp`]. It names the state that its WAL continues.
+//! - A [`CheckpointMarker`] says how far the last checkpoint goes, and whether it is complete.
+//!   Until it is, the main file alone is such a mix. A clean stop leaves neither a WAL nor a
+//!   marker.
 //!
-//! A checkpoint makes these durable, in this order: the WAL, the incomplete note, the main file,
-//! the complete note. Only then is the WAL reused. So no power cut looks like damage.
+//! A checkpoint makes these durable, in this order: the WAL, the incomplete marker, the main file,
+//! the complete marker. Only then is the WAL reused. So no power cut looks like corruption.
 //!
 //! # Format
 //!
-//! A stamp is its number, its id and its base, with 8 bytes each, and their CRC-32C. It has the key
-//! -1 among the records, on a page that each transaction writes anyway. The file
+//! A stamp is its number, its id and its base id, with 8 bytes each, and their CRC-32C. It has the
+//! key -1 among the records, on a page that each transaction writes anyway. The marker file
 //! `data.sqlite-checkpoint` has a byte that is 1 for "complete" and otherwise 0, the same three
-//! numbers, and the CRC-32C of all. Any other content is no note. All numbers are little-endian.
+//! numbers, and the CRC-32C of all. Any other content counts as no marker. All numbers are
+//! little-endian.
 
 mod check;
 mod frames;
@@ -40,35 +43,36 @@ pub(crate) use check::check;
 pub(crate) const NOTE_SUFFIX: &str = "-checkpoint";
 const NOTE_BYTES: usize = 29;
 
-/// Identifies a transaction of one database. It is all zeros before the first one.
+/// Identifies a transaction of one database. It is all zeros before the first transaction.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Stamp {
-    /// Rises with each transaction.
+    /// The sequence number of the transaction.
     number: u64,
-    /// Random.
+    /// A random id, which distinguishes transactions with the same number in different databases.
     id: u64,
-    /// The id in the main file after the last complete checkpoint.
+    /// The id of the stamp in the main file after the last complete checkpoint.
     base: u64,
 }
 
-/// The last checkpoint.
+/// Records how far the last checkpoint goes, and whether it is complete.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Note {
-    /// The main file has no page of a later transaction.
+    /// The last transaction that the checkpoint copies. The main file has no page of a later one.
     target: Stamp,
     is_complete: bool,
 }
 
-/// Has the last stamp, with the base for the next one. The writer and the [`Seal`] share it.
+/// Stamps each transaction. It holds the last stamp, with the base id for the next one. The writer
+/// and the [`MarkerFile`] share it.
 #[derive(Clone, Default)]
 pub(crate) struct Stamper(Arc<Mutex<Stamp>>);
 
-/// Keeps the note of an open database.
+/// The file `data.sqlite-checkpoint` of an open database, which holds the [`CheckpointMarker`].
 pub(crate) struct Seal {
     path: PathBuf,
     file: Arc<File>,
     stamper: Stamper,
-    /// The frames that an incomplete checkpoint has verified.
+    /// The number of WAL frames whose checksums an incomplete checkpoint has already verified.
     verified: u64,
 }
 
@@ -136,7 +140,8 @@ impl Stamper {
 }
 
 impl Seal {
-    /// `last` is the result of [`check`]. The caller syncs the directory.
+    /// Opens or creates the marker file. `last_stamp` is the result of [`verify_files_match`]. The
+    /// caller syncs the directory.
     pub(crate) fn open(main_file: &Path, last: Stamp, stamper: Stamper) -> io::Result<Self> {
         *stamper.last() = last;
         let path = beside(main_file, NOTE_SUFFIX);
@@ -148,10 +153,11 @@ impl Seal {
             .open(&path)?;
 
         if file.metadata()?.len() < NOTE_BYTES as u64 {
-            // A checkpoint must not need further space.
+            // Allocate the marker now, so that recording a checkpoint needs no further disk space.
             file.write_all_at(&[0; NOTE_BYTES], 0)?;
         } else {
-            // The next stamps rely on it, and the last process may have ended before its sync.
+            // The next stamps rely on the marker, and the previous process may have ended before
+            // syncing it.
             file.sync_data()?;
         }
 
@@ -164,7 +170,8 @@ impl Seal {
         })
     }
 
-    /// Call it before a checkpoint of a WAL with `total` frames. Returns its last transaction.
+    /// Verifies and syncs a WAL of `total_frames` frames, and durably marks a checkpoint as begun.
+    /// Returns the stamp of the WAL's last transaction.
     pub(crate) fn begin_checkpoint(
         &mut self,
         writer: &Connection,
@@ -181,13 +188,14 @@ impl Seal {
             is_complete: false,
         };
         self.file.write_all_at(&note.encode(), 0)?;
-        // They differ if a restart repeats a complete checkpoint.
+        // The two base ids differ if a complete checkpoint is repeated after a restart.
         self.stamper.last().base = target.base;
         self.file.sync_data().map_err(not_durable)?;
         Ok(target)
     }
 
-    /// Call it when the main file has the whole WAL, and before that is reused.
+    /// Durably marks the checkpoint as complete. Call it when the main file has the whole WAL, and
+    /// before the WAL is reused.
     pub(crate) fn end_checkpoint(&mut self, target: Stamp) -> Result<(), Failure> {
         let note = Note {
             target,
@@ -209,7 +217,7 @@ impl Seal {
         image.with_file(&name, self.file.clone(), NOTE_BYTES as u64)
     }
 
-    /// Call it when the database is closed with an empty WAL.
+    /// Removes the marker file. Call it when the database is closed with an empty WAL.
     pub(crate) fn remove(&self) -> io::Result<()> {
         fs::remove_file(&self.path)
     }

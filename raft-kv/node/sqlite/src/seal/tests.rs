@@ -36,7 +36,7 @@ impl Disk {
         Self { main, wal, note }
     }
 
-    /// None if the files are found damaged.
+    /// Opens an engine on these files. Returns `None` if it reports them as corrupt.
     fn start(&self) -> Option<Node> {
         let dir = tempdir().unwrap();
         for (suffix, content) in SUFFIXES.iter().zip([&self.main, &self.wal, &self.note]) {
@@ -49,13 +49,14 @@ impl Disk {
             Ok(engine) => Some(Node { engine, dir }),
             Err(failure) => {
                 assert_eq!(failure.fault, Fault::Damaged, "{failure}");
-                assert!(Disk::read(&dir) == *self, "damaged files were changed");
+                assert!(Disk::read(&dir) == *self, "corrupt files were changed");
                 None
             }
         }
     }
 
-    /// Panics if a mix is accepted.
+    /// Returns the total, or `None` if the files are corrupt. Panics if a mix of states is
+    /// accepted.
     fn total(&self) -> Option<u32> {
         let node = self.start()?;
         let select = "SELECT sum(n), (SELECT n FROM total) FROM parts";
@@ -87,7 +88,7 @@ impl Disk {
         }
     }
 
-    /// A copy of these files in which the note is not complete yet.
+    /// A copy of these files in which the checkpoint marker is not complete yet.
     fn interrupted(&self) -> Self {
         let mut note = Note::decode(&self.note).unwrap();
         note.is_complete = false;
@@ -243,8 +244,12 @@ fn no_order_of_commits_reads_checkpoints_and_kills_looks_like_damage() {
 
         for _ in 0..25 {
             match rng.u8(0..7) {
-                0 => drop(node.checkpoint("RESTART")),
-                1 => drop(node.checkpoint("TRUNCATE")),
+                0 => {
+                    node.checkpoint("RESTART");
+                }
+                1 => {
+                    node.checkpoint("TRUNCATE");
+                }
                 2 => reads.push(node.engine.scan().unwrap()),
                 3 => reads.clear(),
                 4 => {
@@ -260,7 +265,7 @@ fn no_order_of_commits_reads_checkpoints_and_kills_looks_like_damage() {
             let disk = Disk::read(&node.dir);
             assert_eq!(disk.total(), Some(total));
             // A read lets a checkpoint copy only some pages.
-            assert!(disk.with_wal(&[]).total().is_none_or(|it| it <= total));
+            assert!(disk.with_wal(&[]).total().is_none_or(|kept| kept <= total));
         }
     }
 }

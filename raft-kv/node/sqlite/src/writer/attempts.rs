@@ -1,7 +1,7 @@
-//! Repeats a command until its result is the one that all nodes get.
+//! Retries a command locally until its result is deterministic, that is, the same on all nodes.
 //!
-//! Nearly all commands need one attempt. The others need a setting that would be too expensive for
-//! all, or have met an error that either the command or this node's disk may have caused.
+//! Nearly all commands need one attempt. The others need a setting that is too expensive as a
+//! default, or have met an error that either the command or this node's disk may have caused.
 
 use raft_node::database::Fault;
 use rusqlite::ErrorCode;
@@ -14,23 +14,27 @@ use crate::failure::{Abort, Failure, shorten};
 use crate::guard::STEPS_PER_REPORT;
 use crate::{integrity, schema, wal};
 
-/// More than any page of FTS5. Before SQLite 3.55, it stores NULL for a page beyond the limit.
+/// The lowest value size limit while FTS5 is in use. It exceeds any FTS5 page, because before
+/// SQLite 3.55, FTS5 stores NULL for a page beyond the limit.
 const FTS5_VALUE_BYTES_MIN: i32 = 128 << 10;
 
-/// The settings with which a command runs.
+/// The settings for one attempt to run a command.
 #[derive(Clone, Copy)]
 pub(crate) struct Attempt {
-    /// The size of the largest value or row in a recursive statement.
+    /// The size limit for a value or row in a recursive statement.
     value_bytes: i32,
-    /// Whether the connection has just read the schema, and so remembers nothing about views.
+    /// Whether the schema is reloaded before the attempt, so that SQLite has cached nothing about
+    /// views.
     has_fresh_schema: bool,
     /// Whether SQLite has reported a full disk for an earlier attempt.
     follows_full: bool,
-    /// Whether it has reported corruption, and a check has found no damage.
+    /// Whether SQLite has reported corruption for an earlier attempt, and an integrity check has
+    /// then found no disk corruption.
     follows_check: bool,
 }
 
-/// A command of the open transaction that has succeeded.
+/// A command that has succeeded in the open transaction. It is kept to be replayed after a
+/// rollback.
 pub(crate) struct Done {
     command: Command,
     attempt: Attempt,
@@ -69,7 +73,8 @@ impl Writer {
         }
     }
 
-    /// Returns none after it has changed `attempt` to the next one. It may end the transaction.
+    /// Makes one attempt to run a command. Returns `None` if the command must be retried, and sets
+    /// `attempt` to the next settings. It may roll back the transaction.
     fn try_command(
         &mut self,
         command: &Command,
@@ -109,7 +114,7 @@ impl Writer {
                 let checked = integrity::check_after(&self.connection, &failure);
                 self.reload_schema()?;
                 self.extensions.panics.check().and(checked)?;
-                // A read that has gone wrong only once must not become the result.
+                // Retry, because a transient read error must not become the command's result.
                 attempt.follows_check = true;
                 return Ok(None);
             }
@@ -128,9 +133,10 @@ impl Writer {
         Ok(())
     }
 
-    /// SQLite also reports a full disk at the quota, and when `AUTOINCREMENT` or FTS5 have no
-    /// further number. That happens on all nodes, and waiting would not help. Returns none for a
-    /// full disk.
+    /// Returns the rejection behind an `SQLITE_FULL` error, or `None` if the disk is really full.
+    ///
+    /// SQLite also reports this error at the quota, and when `AUTOINCREMENT` or FTS5 runs out of
+    /// ids. That happens on all nodes, and waiting would not help.
     fn explain_full(
         &mut self,
         command: &Command,
@@ -142,8 +148,8 @@ impl Writer {
             return Ok(Some(rejection));
         }
 
-        // The rest repeats the command without the disk, as far as it has come. That takes as much
-        // memory as the command has taken space.
+        // Repeat the command in memory up to the step that failed, to see whether the error recurs
+        // without the disk. That takes as much memory as the command took disk space.
         let has_changed_schema = progress.has_changed_schema || self.batch_has_changed_schema;
         if !has_changed_schema && !schema::has_counters(&self.connection)? {
             return Ok(None);
@@ -169,7 +175,7 @@ impl Writer {
         }
     }
 
-    /// Begins the transaction again, and repeats what it had done.
+    /// Begins a new transaction after a rollback, and replays the commands that had succeeded.
     fn redo(&mut self, done: &[Done]) -> Result<(), Failure> {
         self.begin()?;
         self.quota.lift(&self.connection)?;
@@ -190,9 +196,11 @@ impl Writer {
     }
 }
 
-/// What statements ask of an attempt.
+/// The checks with which a statement requests a retry with other settings.
 impl Writer {
-    /// SQLite limits the depth of views, but does not count those whose columns it remembers. So a
+    /// Requests a retry with a reloaded schema if the statement may be deeply nested.
+    ///
+    /// SQLite limits the depth of views, but does not count views whose columns it has cached. So a
     /// statement near that limit could fail only on the nodes that have restarted.
     pub(super) fn check_nesting(&self) -> Result<(), Rejection> {
         if !self.guard.shape().may_be_deep() || self.attempt.has_fresh_schema {
@@ -222,14 +230,15 @@ impl Writer {
             return Ok(self.guard.watch_weighted(weight, steps_left, run)?);
         }
 
-        // FTS5 may also write what earlier statements have given it.
-        let has_used_fts5 = self.guard.authorizer(|it| it.has_used_fts5);
+        // FTS5 may also flush the pending terms of earlier statements.
+        let has_used_fts5 = self.guard.authorizer(|authorizer| authorizer.has_used_fts5);
         let mut value_bytes = self.attempt.value_bytes;
         if has_used_fts5 || self.guard.shape().writes_virtual_table {
             value_bytes = value_bytes.max(FTS5_VALUE_BYTES_MIN);
         }
 
-        // What is allowed only for the sake of FTS5 is free, unless it could fill the disk.
+        // Raising the size limit for FTS5 costs no steps, unless the statement could fill the disk
+        // with large rows.
         let paid_bytes = if weight::keeps_rows(sql) {
             value_bytes
         } else {

@@ -1,4 +1,5 @@
-//! Decides how often each step of a statement counts.
+//! Computes the step weight of a statement: how many times each of its steps counts towards the
+//! step limit.
 //!
 //! One step may copy, compare or parse a whole value. So a statement that may do that to a long
 //! value for each row gets fewer steps. These rules are part of the format of commands.
@@ -10,20 +11,21 @@ use rusqlite::types::ValueRef;
 use crate::command::{Value, size_of_value};
 use crate::tokens::{keyword, tokens};
 
-/// Values up to this size cost nothing. It is more than SQLite's lookaside buffers have, in which
-/// SQLite does not check lengths.
+/// The size up to which a value costs no extra steps. It exceeds the size of SQLite's lookaside
+/// buffers, in which SQLite does not check lengths.
 pub(super) const FREE_VALUE_BYTES: i32 = 2 << 10;
 const BYTES_PER_WEIGHT: u64 = 512;
 
-/// These parse their argument once for all the rows that they return.
+/// The table-valued JSON functions. Each parses its argument once for all rows that it returns.
 const JSON_TABLES: [&str; 4] = ["json_each", "json_tree", "jsonb_each", "jsonb_tree"];
 
 const QUERY_STARTS: [&str; 2] = ["SELECT", "WITH"];
 
-/// A subquery after one of these is a list or a table, and not a value for each row.
+/// The keywords after which a subquery is a list or a table, and not a value that is computed for
+/// each row.
 const BEFORE_SINGLE_RUN: [&str; 4] = ["IN", "FROM", "AS", "MATERIALIZED"];
 
-/// The weight of steps that handle values of this size.
+/// The step weight for a statement that handles values of this size.
 pub(super) fn of_size(bytes: u64) -> u64 {
     if bytes <= u64::from(FREE_VALUE_BYTES.cast_unsigned()) {
         return 1;
@@ -31,7 +33,7 @@ pub(super) fn of_size(bytes: u64) -> u64 {
     bytes / BYTES_PER_WEIGHT
 }
 
-/// The weight of the longest parameter that the statement may use for each row that it reads.
+/// The step weight for the longest parameter that the statement may use for each row that it reads.
 pub(super) fn of_params(sql: &str, params: &[Value]) -> u64 {
     let weight = |value: &Value| of_size(size_of_value(value.as_sql()) as u64);
     if params.iter().all(|value| weight(value) == 1) {
@@ -53,8 +55,8 @@ pub(super) fn of_params(sql: &str, params: &[Value]) -> u64 {
     highest
 }
 
-/// The weight of the number with which a text begins. SQLite may convert it for each row, and the
-/// quota does not notice that.
+/// The step weight for the numeric prefix of a text. SQLite may convert the prefix to a number for
+/// each row, and the quota does not bound that work.
 fn of_number(value: &Value) -> u64 {
     let ValueRef::Text(text) = value.as_sql() else {
         return 1;
@@ -69,7 +71,7 @@ pub(super) fn keeps_rows(sql: &str) -> bool {
     pairs.any(|(first, second)| is_any(first, &["UNION"]) && !is_any(second, &["ALL"]))
 }
 
-/// The position of the first token that may concern other rows than the written ones.
+/// The position of the first token that SQLite may evaluate for rows that it only reads.
 fn start_of_search(tokens: &[&str]) -> usize {
     let mut previous = "";
     for (position, token) in tokens.iter().enumerate() {
@@ -85,7 +87,7 @@ fn start_of_search(tokens: &[&str]) -> usize {
     tokens.len()
 }
 
-/// The tokens before and after a placeholder, without a conversion to JSON around it.
+/// The tokens before and after a placeholder, excluding a call of `json()` or `jsonb()` around it.
 fn surroundings<'a>(tokens: &'a [&'a str], position: usize) -> (&'a [&'a str], &'a [&'a str]) {
     match tokens.split_at(position) {
         ([before @ .., name, "("], [_, ")", after @ ..]) if is_any(name, &["json", "jsonb"]) => {
@@ -112,7 +114,8 @@ fn is_split_once(before: &[&str]) -> bool {
     is_any(from, &["FROM"]) && is_any(table, &JSON_TABLES) && runs_once(query)
 }
 
-/// Whether each subquery that is still open is of a kind that usually runs only once.
+/// Whether each subquery that is still open after `tokens` is of a kind that usually runs only
+/// once.
 fn runs_once(tokens: &[&str]) -> bool {
     let mut closed = 0_usize;
     let mut is_subquery = false;
@@ -156,7 +159,8 @@ fn is_any(token: &str, words: &[&str]) -> bool {
 mod tests {
     use super::*;
 
-    /// Otherwise, a later release would reject a write of the log that was acknowledged.
+    /// If a weight rose, a later release could reject an acknowledged write when it replays the
+    /// log.
     #[test]
     fn the_weights_do_not_change() {
         assert_eq!([2048, 2049, 1 << 20].map(of_size), [1, 4, 2048]);

@@ -1,4 +1,4 @@
-//! The way out of a lost majority and of a fatal command, as the README describes it.
+//! Disaster recovery after quorum loss or a fatal command, as the README describes it.
 
 use std::fs;
 use std::time::Duration;

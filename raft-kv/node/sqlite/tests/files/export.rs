@@ -8,7 +8,7 @@ use super::{contents, restored, rows, series};
 use crate::nodes::{numbers, single};
 
 fn has_secret(bytes: &[u8]) -> bool {
-    bytes.windows(6).any(|it| it == b"secret")
+    bytes.windows(6).any(|window| window == b"secret")
 }
 
 #[tokio::test]

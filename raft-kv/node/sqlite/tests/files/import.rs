@@ -150,7 +150,7 @@ async fn a_schema_may_use_the_extensions_of_its_program() {
     let program = Connection::open(&file).unwrap();
     let flags = FunctionFlags::SQLITE_UTF8 | FunctionFlags::SQLITE_DETERMINISTIC;
     program
-        .create_scalar_function("half", 1, flags, |it| Ok(it.get::<i64>(0)? / 2))
+        .create_scalar_function("half", 1, flags, |context| Ok(context.get::<i64>(0)? / 2))
         .unwrap();
     program.create_collation("back", |a, b| b.cmp(a)).unwrap();
     let script = "
@@ -168,7 +168,7 @@ async fn a_schema_may_use_the_extensions_of_its_program() {
     );
 
     let extensions = Extensions::new()
-        .function("half", 1, |it| Ok(it.get::<i64>(0)? / 2))
+        .function("half", 1, |context| Ok(context.get::<i64>(0)? / 2))
         .collation("back", |a, b| b.cmp(a));
     let source = Source::new(file).extensions(extensions.clone());
     source.restore(cluster.config(1)).unwrap();
@@ -197,7 +197,7 @@ async fn nodes_with_different_files_form_no_cluster() {
             let problems = node.status().await.unwrap().problems;
             if problems
                 .iter()
-                .any(|it| it.kind == ProblemKind::RestoredDifferently)
+                .any(|problem| problem.kind == ProblemKind::RestoredDifferently)
             {
                 break;
             }

@@ -1,4 +1,4 @@
-//! A file goes in and out in much less memory than its size.
+//! Importing and exporting a file takes much less memory than the file's size.
 
 use std::path::Path;
 use std::{env, fs};

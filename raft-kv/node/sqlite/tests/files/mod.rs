@@ -1,4 +1,4 @@
-//! Ordinary SQLite files in, and out.
+//! Tests of importing and exporting ordinary SQLite files.
 
 mod disasters;
 mod export;
@@ -47,9 +47,10 @@ fn rows(file: &Path, query: &str) -> Vec<String> {
 
 /// The files in a directory, which has no subdirectories.
 fn contents(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
-    let paths = fs::read_dir(dir).unwrap().map(|it| it.unwrap().path());
-    paths
-        .map(|it| (it.clone(), fs::read(it).unwrap()))
+    fs::read_dir(dir)
+        .unwrap()
+        .map(|entry| entry.unwrap().path())
+        .map(|path| (path.clone(), fs::read(path).unwrap()))
         .collect()
 }
 

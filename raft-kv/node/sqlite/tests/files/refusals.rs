@@ -1,4 +1,4 @@
-//! What cannot be replicated is refused by name, before anything changes.
+//! A restore rejects and names the objects that cannot be replicated, before it changes anything.
 
 use std::time::{Duration, UNIX_EPOCH};
 use std::{fs, thread};
@@ -14,10 +14,10 @@ fn refused(script: &str) -> String {
     let error = restore(cluster.config(1), plain(&cluster, "in", script)).unwrap_err();
     assert!(!cluster.config(1).data_dir.exists());
 
-    let FileError::Refused { refusals, .. } = error else {
+    let FileError::Refused { objects, .. } = error else {
         panic!("{error}");
     };
-    let mut names = Vec::from_iter(refusals.into_iter().map(|it| it.name));
+    let mut names = Vec::from_iter(objects.into_iter().map(|object| object.name));
     names.sort();
     names.join(" ")
 }
@@ -106,7 +106,10 @@ fn a_damaged_file_goes_neither_in_nor_out() {
     let mut zeroed = intact.clone();
     zeroed[3 * 4096..4 * 4096].fill(0);
     let mut flipped = intact.clone();
-    flipped[intact.windows(7).position(|it| it == b"row1500").unwrap()] ^= 1;
+    flipped[intact
+        .windows(7)
+        .position(|window| window == b"row1500")
+        .unwrap()] ^= 1;
 
     for bytes in [halved, zeroed, flipped] {
         fs::write(&file, bytes).unwrap();

@@ -1,4 +1,4 @@
-//! The options of the program.
+//! The simulator's command-line options.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -165,7 +165,7 @@ impl Arguments {
         let mut setup = Setup::draw(seed);
         setup.faults = match self.exactly {
             Some(faults) => faults,
-            // Only excludes classes. The seed has decided which ones there are.
+            // `--faults` only excludes classes. The seed has decided which ones there are.
             None => setup.faults.and(self.faults),
         };
 

@@ -11,7 +11,7 @@ use super::state::StoreState;
 
 impl StoreState {
     /// Executes a transaction. All conditions are checked before the first step, including those of
-    /// nested transactions. All changes have the same revision. If a step is refused, nothing
+    /// nested transactions. All changes have the same revision. If a step is rejected, nothing
     /// changes.
     pub(crate) fn transact(&mut self, transaction: &Transaction) -> CommandReply {
         let before = self.clone();
@@ -80,8 +80,8 @@ impl StoreState {
         self.leases.keys().copied()
     }
 
-    /// Returns whether `answer` is correct. The remaining time of a lease can have any value up to
-    /// its TTL, because only the leader knows it.
+    /// Returns whether a reply about leases is correct. The remaining time of a lease can have any
+    /// value up to its TTL, because only the leader knows it.
     pub(super) fn tells(&self, question: &LeaseRequest, answer: &LeaseReply) -> bool {
         match (question, answer) {
             (LeaseRequest::Info { lease, .. }, LeaseReply::Info(None)) => !self.has(*lease),

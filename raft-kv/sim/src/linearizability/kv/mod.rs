@@ -22,35 +22,35 @@ pub use state::StoreState;
 pub enum Input {
     /// Execute a command.
     Write(api::Operation),
-    /// Answer a linearizable query.
+    /// Serve a linearizable query.
     Read(Query),
-    /// Answer a question about leases.
+    /// Serve a request about leases.
     Ask(LeaseRequest),
 }
 
-/// An answer of the store.
+/// A reply of the store.
 ///
 /// Some errors leave the outcome of a write unknown. These are [`SessionReply::Expired`], and a
 /// [`RequestError`](api::RequestError) after an attempt that may have been applied. Record no
 /// output for them.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Output {
-    /// The answer to a write.
+    /// The reply to a write.
     Write(CommandReply),
-    /// The answer to a write, if its session gave it instead of the store.
+    /// The reply to a write, if its session gave it instead of the store.
     Session(SessionReply),
-    /// The answer to a query.
+    /// The reply to a query.
     Read {
         /// The key-values.
         reply: QueryReply,
         /// The revision in the [header](api::Header) of the response, if it is known.
         revision: Option<Revision>,
     },
-    /// The refusal to renew a lease, because it does not exist.
+    /// The rejection of a renewal, because the lease does not exist.
     NoSuchLease,
-    /// The answer to a question.
+    /// The reply to a request about leases.
     Answer {
-        /// The answer.
+        /// The reply.
         answer: LeaseReply,
         /// The revision in the header of the response, if it is known.
         revision: Option<Revision>,
@@ -105,7 +105,7 @@ impl Model for StoreModel {
                 !state.has(*lease)
             }
             (Input::Read(_) | Input::Ask(_), None) => true,
-            // The answer is of another kind than the request.
+            // The reply is of another kind than the request.
             (_, Some(_)) => false,
         };
 

@@ -1,4 +1,4 @@
-//! Describes requests and answers in one line, including the values.
+//! Describes requests and replies in one line, including the values.
 
 use bytes::Bytes;
 use raft_kv_api::{

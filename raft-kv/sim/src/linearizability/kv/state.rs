@@ -45,7 +45,7 @@ impl Default for StoreState {
 }
 
 impl fmt::Debug for StoreState {
-    /// Uses the format of the answers.
+    /// Formats the keys like those in replies.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "@{}", self.revision)?;
         for (key, record) in &*self.keys {
@@ -146,7 +146,7 @@ impl StoreState {
             && is_cut(&whole.kvs, &reply.kvs)
     }
 
-    /// Returns the complete answer to a query.
+    /// Returns the complete reply to a query.
     pub(super) fn answer(&self, query: &Query) -> QueryReply {
         let mut kvs = self.found(&query.keys);
         let count = kvs.len() as u64;

@@ -1,6 +1,6 @@
-//! TLS to somebody else's etcd. It accepts what `etcdctl` does, which is more than our own nodes
-//! and clients do: TLS 1.2, keys on the curve P-521, a certificate that is its own CA, and client
-//! certificates of any kind.
+//! The TLS client for migrations from and to etcd. It accepts what `etcdctl` does, which is more
+//! than our own nodes and clients do: TLS 1.2, keys on the curve P-521, a certificate that is its
+//! own CA, and client certificates of any kind.
 
 mod p521;
 #[cfg(test)]
@@ -30,7 +30,7 @@ use tokio_rustls::rustls::{
 use super::connection::Failed;
 use super::endpoint::EtcdOptions;
 
-/// Makes the handshake with a member whose certificate must be for `host`.
+/// Performs the TLS handshake with an etcd member, whose certificate must be valid for `host`.
 pub(super) async fn connect<S: AsyncRead + AsyncWrite + Unpin>(
     stream: S,
     host: &str,
@@ -97,7 +97,8 @@ fn system_certificates() -> Result<Vec<CertificateDer<'static>>, Failed> {
     Ok(found.certs)
 }
 
-/// Loads the certificate of this client. Only etcd judges it: rustls would refuse version 1.
+/// Loads the client certificate and its key. Only etcd validates the certificate, because rustls
+/// would reject X.509 version 1.
 fn own_certificate(
     certificate: &Path,
     key_file: &Path,
@@ -105,9 +106,11 @@ fn own_certificate(
 ) -> Result<CertifiedKey, Failed> {
     let shown = key_file.display();
     let key = PrivateKeyDer::from_pem_file(key_file).map_err(|why| format!("{shown}: {why}"))?;
-    let loaded = provider.key_provider.load_private_key(key.clone_key());
-    let key = loaded.or_else(|why| p521::signing_key(&key).ok_or(why));
-    let key = key.map_err(|why| format!("{shown}: {why}"))?;
+    let key = provider
+        .key_provider
+        .load_private_key(key.clone_key())
+        .or_else(|why| p521::signing_key(&key).ok_or(why))
+        .map_err(|why| format!("{shown}: {why}"))?;
 
     let own = CertifiedKey::new(certificates(certificate)?, key);
     if own.keys_match() == Err(InconsistentKeys::KeyMismatch.into()) {
@@ -124,11 +127,11 @@ fn certificates(file: &Path) -> Result<Vec<CertificateDer<'static>>, String> {
     }
 }
 
-/// Checks the certificate of a member.
+/// Verifies the server certificate of an etcd member.
 #[derive(Debug)]
 struct Verifier {
-    /// CAs, and certificates of members. None to accept everyone: then a signature proves nothing,
-    /// and is not checked either.
+    /// The trusted CAs and member certificates. None accepts every certificate. A handshake
+    /// signature then proves nothing, and is not checked either.
     trusted: Option<Vec<CertificateDer<'static>>>,
     algorithms: WebPkiSupportedAlgorithms,
 }
@@ -158,8 +161,8 @@ impl ServerCertVerifier for Verifier {
             algorithms,
         );
         match chain {
-            // A certificate that is trusted itself needs no CA, and may be one. rustls checks its
-            // times first, so no other error hides that it has ended.
+            // A directly trusted certificate needs no CA, and may be a CA itself. rustls checks the
+            // validity period first, so no other error hides that the certificate has expired.
             Err(error) if trusted.contains(certificate) && !is_about_time(&error) => {}
             chain => chain?,
         }

@@ -18,7 +18,7 @@ use tokio_rustls::rustls::{Error, SignatureAlgorithm, SignatureScheme};
 
 type Algorithm = &'static dyn SignatureVerificationAlgorithm;
 
-/// Adds the curve to the algorithms of ring.
+/// Returns the signature verification algorithms of ring, extended by those for P-521.
 pub(super) fn added_to(ring: WebPkiSupportedAlgorithms) -> WebPkiSupportedAlgorithms {
     // rustls needs lists that are never freed, so they are made only once.
     static ALGORITHMS: OnceLock<WebPkiSupportedAlgorithms> = OnceLock::new();
@@ -31,7 +31,7 @@ pub(super) fn added_to(ring: WebPkiSupportedAlgorithms) -> WebPkiSupportedAlgori
             SignatureScheme::ECDSA_NISTP384_SHA384 => (scheme, and(others, &[&Hash::Sha384])),
             _ => (scheme, others),
         });
-        // This one comes last, or members with other curves would choose it too.
+        // List the P-521 scheme last, or members with keys on other curves would choose it too.
         let own = (SCHEME, and(&[], &[&Hash::Sha512]));
 
         WebPkiSupportedAlgorithms {
@@ -43,7 +43,7 @@ pub(super) fn added_to(ring: WebPkiSupportedAlgorithms) -> WebPkiSupportedAlgori
 
 const SCHEME: SignatureScheme = SignatureScheme::ECDSA_NISTP521_SHA512;
 
-/// Verifies signatures that were made with this hash.
+/// Verifies ECDSA signatures on P-521, with one variant for each hash function.
 #[derive(Debug)]
 enum Hash {
     Sha256,
@@ -63,7 +63,8 @@ impl SignatureVerificationAlgorithm for Hash {
             Self::Sha384 => Sha384::digest(message).to_vec(),
             Self::Sha512 => Sha512::digest(message).to_vec(),
         };
-        // The library refuses short hashes. Zeros at the start do not change the number.
+        // The `p521` crate rejects short hashes. Leading zeros do not change the hash's numeric
+        // value.
         let padded = [vec![0; size_of::<FieldBytes>() - hash.len()], hash].concat();
 
         let key = VerifyingKey::from_sec1_bytes(public_key).map_err(|_| InvalidSignature)?;
@@ -85,7 +86,7 @@ impl SignatureVerificationAlgorithm for Hash {
     }
 }
 
-/// The key of a client. None if it is not on this curve.
+/// Loads a client's private key for signing. None if it is not a P-521 key.
 pub(super) fn signing_key(key: &PrivateKeyDer<'_>) -> Option<Arc<dyn SigningKey>> {
     let secret = match key {
         PrivateKeyDer::Pkcs8(key) => SecretKey::from_pkcs8_der(key.secret_pkcs8_der()).ok()?,
@@ -124,8 +125,10 @@ impl SigningKey for Key {
 
 impl Signer for Key {
     fn sign(&self, message: &[u8]) -> Result<Vec<u8>, Error> {
-        let signature: Result<Signature, _> = self.0.try_sign(message);
-        let signature = signature.map_err(|error| Error::General(error.to_string()))?;
+        let signature: Signature = self
+            .0
+            .try_sign(message)
+            .map_err(|error| Error::General(error.to_string()))?;
         Ok(signature.to_der().as_bytes().to_vec())
     }
 

@@ -1,4 +1,4 @@
-//! Handshakes with servers that are set up as those of etcd often are.
+//! Tests TLS handshakes with servers that have certificates typical of etcd deployments.
 
 use std::fs;
 use std::path::PathBuf;
@@ -27,7 +27,7 @@ fn trusting(file: &Path) -> EtcdOptions {
     }
 }
 
-/// Creates a file with a certificate for `localhost` that has signed itself, and with its key.
+/// Creates a PEM file with a self-signed certificate for `localhost`, and its key.
 fn self_signed() -> tempfile::NamedTempFile {
     let made = rcgen::generate_simple_self_signed(["localhost".to_owned()]).unwrap();
     let file = tempfile::NamedTempFile::new().unwrap();
@@ -78,7 +78,8 @@ async fn a_server_needs_a_trusted_certificate_with_its_name_and_the_key() {
             assert!(unknown.contains("--cacert"), "{unknown}");
         }
 
-        // Everyone can copy a certificate.
+        // A server with a copy of the trusted certificate, but another key, must fail the
+        // handshake.
         let secret = ::p521::SecretKey::from_slice(&[1; 66]).unwrap();
         let stolen = CertifiedKey::new(load(&p521).cert, p521::key_of(&secret).unwrap());
         let refused = handshake(stolen, version, "localhost", &trusting(&p521)).await;

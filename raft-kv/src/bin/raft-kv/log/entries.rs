@@ -1,4 +1,4 @@
-//! Converts the entries of a log to lines.
+//! Formats log entries as the output lines of `raft-kv log dump` and `serve --print-entries`.
 
 use base64::prelude::{BASE64_STANDARD, Engine};
 use raft_core::{MemberId, Membership, Payload};
@@ -12,18 +12,18 @@ use serde_json::{Value, json};
 
 use super::Line;
 
-/// The program that created the log. It decides whether the payloads can be interpreted.
+/// The kind of application that created a log. It decides whether the payloads can be decoded.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Owner {
     /// A node of the key-value store.
     Store,
     /// A node with another state machine.
     OtherMachine,
-    /// A program that uses only the log, or a newer release.
+    /// An application that uses only raft-log, or a newer release.
     Other,
 }
 
-/// The most bytes to show of a command that only another program can interpret.
+/// The maximum number of bytes to show of a command that only another application can decode.
 const EXCERPT_BYTES: usize = 32;
 
 pub(crate) fn line(record: &OwnedRecord, owner: Owner) -> Line {
@@ -37,33 +37,34 @@ pub(crate) fn line(record: &OwnedRecord, owner: Owner) -> Line {
     line
 }
 
-/// Adds an entry: a command with its keys, a membership, or a no-op.
+/// Adds the decoded payload of an entry to `line`: a command with its keys, a membership, or a
+/// no-op.
 fn entry(line: &mut Line, record: &OwnedRecord, owner: Owner) {
-    let decoded = decode_payload(record.kind, record.payload.clone());
-    let decoded = decoded.and_then(|payload| match payload {
-        Payload::Noop => {
-            line.add("type", "noop");
-            Ok(())
-        }
-        Payload::Membership(membership) => {
-            line.add("type", "membership");
-            members(line, &membership);
-            Ok(())
-        }
-        Payload::Command(bytes) => {
-            line.add("type", "command");
-            if let Some(version) = raised_toolkit_version(&bytes) {
-                line.add("toolkit_version", version);
-                return Ok(());
+    let decoded =
+        decode_payload(record.kind, record.payload.clone()).and_then(|payload| match payload {
+            Payload::Noop => {
+                line.add("type", "noop");
+                Ok(())
             }
+            Payload::Membership(membership) => {
+                line.add("type", "membership");
+                members(line, &membership);
+                Ok(())
+            }
+            Payload::Command(bytes) => {
+                line.add("type", "command");
+                if let Some(version) = raised_toolkit_version(&bytes) {
+                    line.add("toolkit_version", version);
+                    return Ok(());
+                }
 
-            match owner {
-                Owner::OtherMachine => custom_command(line, &decode_command(bytes)?),
-                Owner::Store | Owner::Other => store_command(line, &decode_command(bytes)?),
+                match owner {
+                    Owner::OtherMachine => custom_command(line, &decode_command(bytes)?),
+                    Owner::Store | Owner::Other => store_command(line, &decode_command(bytes)?),
+                }
+                Ok(())
             }
-            Ok(())
-        }
-    });
+        });
 
     // An entry that cannot be decoded gets a note, so that the listing continues.
     if let Err(error) = decoded {
@@ -91,7 +92,8 @@ fn members(line: &mut Line, membership: &Membership) {
     line.add("members", members);
 }
 
-/// Adds the size and the first bytes of what only another program can interpret.
+/// Adds to `line` the size and the first bytes of a payload that only another application can
+/// decode.
 fn excerpt(line: &mut Line, payload: &[u8]) {
     line.add("bytes", payload.len());
     let shown = payload.iter().take(EXCERPT_BYTES);
@@ -164,7 +166,8 @@ fn is_conditional(operation: &Operation) -> bool {
 }
 
 fn has_branches(transaction: &Transaction) -> bool {
-    let is_branching = |step: &Step| matches!(step, Step::Transaction(it) if has_branches(it));
+    let is_branching =
+        |step: &Step| matches!(step, Step::Transaction(nested) if has_branches(nested));
     !transaction.conditions.is_empty()
         || !transaction.otherwise.is_empty()
         || transaction.steps().any(is_branching)
@@ -180,7 +183,7 @@ fn range(keys: &KeyRange) -> Value {
     }
 }
 
-/// A string. Invalid UTF-8 becomes base64.
+/// Converts bytes to a JSON string, or to an object with base64 if they are not valid UTF-8.
 fn text(bytes: &[u8]) -> Value {
     match std::str::from_utf8(bytes) {
         Ok(text) => json!(text),

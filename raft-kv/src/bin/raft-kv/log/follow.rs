@@ -30,7 +30,7 @@ pub(crate) async fn print_entries(server: &Server) -> Result<(), Failure> {
 fn print(mut tail: LogTail) -> io::Result<()> {
     let mut out = BufWriter::new(io::stdout());
     loop {
-        // The node checks its files, and reports damage itself.
+        // Ignore read errors: the node scrubs its files, and reports corruption itself.
         for record in tail.read_new().unwrap_or_default() {
             entries::line(&record, Owner::Store).print(&mut out, LogFormat::Json)?;
         }

@@ -1,4 +1,4 @@
-//! What depends on the operating system: limits, permissions, signals and the socket of systemd.
+//! Platform-specific code: resource limits, file permissions, signals and systemd's socket.
 
 #[cfg(unix)]
 mod unix;

@@ -1,4 +1,4 @@
-//! Linux, macOS and other Unix systems.
+//! The platform-specific code for Linux, macOS and other Unix systems.
 
 use std::fs::OpenOptions;
 use std::io;
@@ -11,15 +11,15 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 /// A limit on open files that every version of macOS accepts: `OPEN_MAX`.
 const MACOS_OPEN_FILES: u64 = 10_240;
 
-/// Runs the program with a stack of 8 MiB, which the main thread has already.
-pub(crate) fn with_large_stack<T>(program: fn() -> T) -> T {
-    program()
+/// Calls `run` with a stack of 8 MiB, which the main thread has already on Unix.
+pub(crate) fn with_large_stack<T>(run: fn() -> T) -> T {
+    run()
 }
 
-/// Changes the settings of this process that do not suit a node.
+/// Tunes this process for a node: disables transparent huge pages, and raises the open file limit.
 pub(crate) fn prepare_for_node() {
-    // With huge pages, the store needs more memory and is not faster. If an old kernel refuses,
-    // it only costs memory.
+    // With huge pages, the store needs more memory and is not faster. If an old kernel rejects the
+    // call, that only costs memory.
     #[cfg(target_os = "linux")]
     let _ = rustix::thread::disable_transparent_huge_pages(true);
 
@@ -31,12 +31,12 @@ pub(crate) fn prepare_for_node() {
 fn raise_open_files_limit() {
     let mut limit = getrlimit(Resource::Nofile);
     limit.current = match limit.maximum {
-        // macOS reports no maximum, but may refuse to lift the limit.
+        // macOS reports no maximum, but may reject an unlimited value.
         None if cfg!(target_os = "macos") => limit.current.map(|now| now.max(MACOS_OPEN_FILES)),
         maximum => maximum,
     };
 
-    // If it fails, the node accepts fewer connections.
+    // If the limit cannot be raised, the node accepts fewer connections.
     let _ = setrlimit(Resource::Nofile, limit);
 }
 

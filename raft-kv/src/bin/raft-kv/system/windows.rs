@@ -1,24 +1,25 @@
-//! Windows. `unix.rs` says what each item is for.
+//! The platform-specific code for Windows. `unix.rs` documents each item.
 
 use std::fs::OpenOptions;
 use std::{future, io, panic, thread};
 
 use tokio::signal::windows::{CtrlBreak, CtrlC, ctrl_break, ctrl_c};
 
-/// The main thread has only 1 MiB, and code that is not optimized has large frames.
-pub(crate) fn with_large_stack<T: Send + 'static>(program: fn() -> T) -> T {
-    match thread::Builder::new().stack_size(8 << 20).spawn(program) {
+/// Calls `run` on a thread with a stack of 8 MiB. The main thread has only 1 MiB, and unoptimized
+/// code has large frames.
+pub(crate) fn with_large_stack<T: Send + 'static>(run: fn() -> T) -> T {
+    match thread::Builder::new().stack_size(8 << 20).spawn(run) {
         Ok(thread) => thread
             .join()
-            .unwrap_or_else(|why| panic::resume_unwind(why)),
-        Err(_) => program(),
+            .unwrap_or_else(|payload| panic::resume_unwind(payload)),
+        Err(_) => run(),
     }
 }
 
-/// Windows has no low limit on open files.
+/// Does nothing, because Windows has no low limit on open files.
 pub(crate) fn prepare_for_node() {}
 
-/// A new file inherits the access rights of its directory.
+/// Returns the default options, because a new file inherits the permissions of its directory.
 pub(crate) fn private_file() -> OpenOptions {
     OpenOptions::new()
 }
@@ -36,7 +37,7 @@ impl StopSignals {
         })
     }
 
-    /// Both keys have the number of SIGINT.
+    /// Waits for Ctrl-C or Ctrl-Break. Returns its name, and the number of SIGINT for both.
     pub(crate) async fn next(&mut self) -> (&'static str, i32) {
         tokio::select! {
             _ = self.ctrl_c.recv() => ("Ctrl-C", 2),
@@ -45,7 +46,7 @@ impl StopSignals {
     }
 }
 
-/// Never arrives. A node also notices new certificates by itself.
+/// A stand-in for SIGHUP that never arrives. A node also notices new certificates by itself.
 pub(crate) struct ReloadSignal;
 
 impl ReloadSignal {

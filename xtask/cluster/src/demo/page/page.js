@@ -1,5 +1,5 @@
 // Shows the cluster that `cargo xtask cluster` runs, and sends it commands.
-// feed.rs describes the answers of GET /feed.
+// feed.rs describes the responses of GET /feed.
 "use strict";
 
 const token = location.hash.slice(1);
@@ -64,7 +64,7 @@ async function command(...lines) {
 
 /** The number in the last `demo = N` that anybody wrote from this page. */
 let written = 0;
-/** The writes that have no answer yet. */
+/** The writes that have no response yet. */
 const unanswered = new Set();
 const writeKey = () => `put demo ${++written}`;
 
@@ -631,7 +631,7 @@ function showMessage({ at: sentAt, message, from, to, term, granted, count, lost
   moving.add({ dot, place, lost, travel, starts: performance.now() + delay });
 }
 
-/** Draws less often than the screen does, because the nodes need the processor, too. */
+/** Draws less often than the screen does, because the nodes need the CPU, too. */
 function moveMessages() {
   for (const message of moving) {
     const { dot, place, lost, travel, starts } = message;
@@ -679,7 +679,7 @@ function drawStatus(html) {
   const node = all().find(({ id }) => String(id) === main?.dataset.node);
   byId("status").hidden = !node;
   if (!node) return;
-  // The nodes have the style sheet, too. Before one has answered, there is nothing to load.
+  // The nodes have the style sheet, too. Before one has responded, there is nothing to load.
   if (!byId("status-style").href) byId("status-style").href = "status.css";
   byId("status-link").href = `http://${node.address}/`;
   byId("keys-link").href = `http://${node.address}/keys`;
@@ -722,7 +722,7 @@ function take(feed) {
   write(byId("pace"), slowMs ? `slow motion: a message takes ${slowMs} ms`
     : "full speed; restart with --slow to follow each message");
   const messages = feed.events.filter(event => event.message);
-  // The reason for a refused vote is in the logs as they were before these events.
+  // The reason for a rejected vote is in the logs as they were before these events.
   feed.events.forEach(tellEvent);
   const before = new Map(nodes);
   nodes.clear();
@@ -750,7 +750,7 @@ async function follow() {
       byId("verdict").className = "bad";
       write(byId("verdict"), "✕ The cluster has ended. Start it again, and open the address that the terminal shows.");
     }
-    // Under load there always is an event, and the nodes need the processor, too.
+    // Under load there always is an event, and the nodes need the CPU, too.
     await new Promise(resolve => setTimeout(resolve, feed ? (slowMs ? 80 : 150) : 1000));
   }
 }

@@ -29,7 +29,7 @@ const END_HEADERS: u8 = 4;
 
 const FRAME_BYTES_MAX: usize = 16 << 10;
 const INITIAL_WINDOW_SIZE: [u8; 2] = [0, 4];
-/// More than all responses of a load.
+/// The flow-control window: more than all responses of a load.
 const WINDOW: [u8; 4] = (1_u32 << 30).to_be_bytes();
 
 pub(crate) struct EtcdClient {

@@ -36,7 +36,7 @@ const WATCH_STARTED: &[u8] = &[1, 0, 6, 2, 3];
 pub(crate) struct NativeClient {
     connection: Connection,
     last_id: u64,
-    /// As it is encoded. Empty until the first write.
+    /// The encoded session id. Empty until the first write.
     session: Vec<u8>,
 }
 

@@ -22,7 +22,8 @@ use crate::soak::programs::{self, Kind};
 use crate::soak::store::{clients, users};
 use crate::writers::Writers;
 
-/// Naming a test gives the binaries all features, and the same libraries as `cargo test`.
+/// The arguments of the build. Naming a test gives the binaries all features, and the same
+/// libraries as `cargo test`.
 const BUILD: [&str; 5] = [
     "build",
     "--locked",
@@ -43,7 +44,7 @@ const STORE_SETTINGS: [&str; 4] = [
     "--history-max=63MiB",
 ];
 
-/// The application `xtask/soak-app` keeps these types and this schema. Only our libraries change.
+/// The release of `xtask/soak-app` on both sides of the upgrade. Only our libraries change.
 const NOTES_RELEASE: u8 = 4;
 
 /// The binaries of one commit. Each server comes with raft-cli.

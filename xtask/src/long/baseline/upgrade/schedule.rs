@@ -120,8 +120,8 @@ impl<'a> Upgrade<'a> {
         self.load.inspect(self.cluster)
     }
 
-    /// Does the work of an operator, with each release of raft-cli in `clis`. The nodes that restore
-    /// a backup or join the cluster run the release `newcomer`.
+    /// Does the work of an operator, with each release of raft-cli in `clis`. The nodes that
+    /// restore a backup or join the cluster run the release `newcomer`.
     fn operate(&mut self, leader: u8, newcomer: Release, clis: &[Release]) -> Result<()> {
         self.cluster.binaries = self.binaries(newcomer).clone();
         self.load.check_backup(self.cluster)?;
@@ -165,8 +165,11 @@ impl<'a> Upgrade<'a> {
 
     /// Waits until the running nodes have replaced all present entries by a snapshot.
     fn wait_for_compaction(&self) -> Result<()> {
-        let last = self.status_field("last")?.into_iter().max();
-        let last = last.context("no node answers")?;
+        let last = self
+            .status_field("last")?
+            .into_iter()
+            .max()
+            .context("no node answers")?;
 
         wait_until("compacted logs", || {
             let first = self.status_field("first")?.into_iter().min();
@@ -191,10 +194,12 @@ impl<'a> Upgrade<'a> {
         })
     }
 
-    /// A number from the status of each node that answers.
+    /// A number from the status of each node that responds.
     fn status_field(&self, field: &str) -> Result<Vec<u64>> {
         let members = self.cluster.client("admin").members()?;
-        let numbers = members.iter().filter_map(|it| it.get(field)?.as_u64());
+        let numbers = members
+            .iter()
+            .filter_map(|member| member.get(field)?.as_u64());
         Ok(numbers.collect())
     }
 

@@ -1,12 +1,12 @@
 //! Runs transcripts of raft-cli, and compares their output.
 //!
-//! A line that starts with `$` is a shell command that must succeed. In it, `raft-cli` is the binary
-//! under test, with JSON output. The lines after it have a pattern for each JSON value that the
-//! command prints. A line that starts with `#` is a comment.
+//! A line that starts with `$` is a shell command that must succeed. In it, `raft-cli` is the
+//! binary under test, with JSON output. The lines after it have a pattern for each JSON value that
+//! the command prints. A line that starts with `#` is a comment.
 //!
 //! A pattern is JSON. An object matches if it has at least the fields of its pattern, because any
-//! release may add some. The string `"$name"` is a variable: it takes the first value that it meets,
-//! which must not be null. Later patterns require that value, and later commands can use it.
+//! release may add some. The string `"$name"` is a variable: it takes the first value that it
+//! meets, which must not be null. Later patterns require that value, and later commands can use it.
 
 use std::collections::BTreeMap;
 use std::path::Path;

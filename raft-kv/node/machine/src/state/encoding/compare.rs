@@ -1,4 +1,4 @@
-//! Checks that a decoded value has kept all that was stored.
+//! Checks that decoding a value has lost no stored data.
 //!
 //! It compares two encodings: the *stored* one, and that of the value which was *read* from it. The
 //! second may have more fields, and another order in its structs, maps and sets. The result never
@@ -16,12 +16,13 @@ type Entry<'a> = [&'a [u8]; 2];
 
 pub(super) struct Comparer {
     subject: Subject,
-    /// After an edit, the names that the decoder has met.
+    /// The field and variant names that the decoder has seen, for recognizing aliases. `None` in a
+    /// strict comparison.
     names: Option<BTreeSet<Names>>,
 }
 
 impl Comparer {
-    /// All stored fields and names must be there again.
+    /// Creates a comparer that requires every stored field and name to be present again.
     pub(super) fn strict(subject: Subject) -> Self {
         Self {
             subject,
@@ -29,8 +30,8 @@ impl Comparer {
         }
     }
 
-    /// A field that is `None` may be gone, and an alias may have become another of the `names` of
-    /// the same struct or enum.
+    /// Creates a comparer that tolerates safe edits of a type. A field that is `None` may be gone,
+    /// and an alias may have become another of the `names` of the same struct or enum.
     pub(super) fn after_edit(subject: Subject, names: BTreeSet<Names>) -> Self {
         Self {
             subject,
@@ -38,7 +39,8 @@ impl Comparer {
         }
     }
 
-    /// Returns the first loss or change as an error.
+    /// Compares the stored encoding with that of the decoded value, and returns the first loss or
+    /// change as an error.
     pub(super) fn compare(&self, stored: &[u8], read: &[u8]) -> Result<(), Error> {
         if stored == read {
             return Ok(());
@@ -50,7 +52,8 @@ impl Comparer {
             (_, Token::Skipped) => Ok(()),
             (Token::Some, Token::Some) => self.compare(stored.0, read.0),
             (Token::List, Token::List) => self.compare_lists(&stored.values()?, &read.values()?),
-            // Each node has written its own snapshot. A command has the same order on all nodes.
+            // In a state, the stored order may differ between nodes, because each writes its own
+            // snapshot. A command has the same order on all nodes.
             (Token::Set, Token::List) | (Token::UnorderedMap, Token::Map)
                 if matches!(self.subject, Subject::State | Subject::UnmarkedState)
                     && !stored.starts_with(marker::BREAK) =>
@@ -93,12 +96,14 @@ impl Comparer {
         Ok(())
     }
 
-    /// After an edit, nothing tells which element has become which. But a type reads each element
-    /// by itself, so it is enough that all their tokens are still there.
+    /// Checks that a set has kept all tokens of its stored elements. After an edit, the old and new
+    /// elements cannot be paired. But a type reads each element by itself, so comparing the tokens
+    /// is enough.
     fn compare_sets(&self, stored: &[&[u8]], read: &[&[u8]]) -> Result<(), Error> {
         compare_lengths(stored.len(), read.len())?;
 
-        // Backwards, so that the message has the name of a lost field, and not its number.
+        // Iterate in descending order, so that the error names a lost field, and not its numeric
+        // value.
         let mut kept = sorted_tokens(read)?.into_iter().rev().peekable();
         for bytes in sorted_tokens(stored)?.into_iter().rev() {
             while kept.next_if(|other| *other > bytes).is_some() {}

@@ -16,7 +16,8 @@ type Result<T> = std::result::Result<T, Error>;
 pub(super) struct Decoder<'de> {
     reader: Reader<'de>,
     depth: Depth,
-    /// Only [`Self::names_in`] collects them.
+    /// The field and variant names of the decoded structs and enums. Only [`Self::collect_names`]
+    /// records them.
     names: Option<BTreeSet<Names>>,
 }
 
@@ -38,7 +39,7 @@ impl<'de> Decoder<'de> {
         Ok(value)
     }
 
-    /// Decodes a value, and returns only the names in its structs and enums.
+    /// Decodes a value, and returns only the field and variant names of its structs and enums.
     pub(super) fn names_in<V: Deserialize<'de>>(mut self) -> Result<BTreeSet<Names>> {
         self.names = Some(BTreeSet::new());
         self.decode::<V>()?;
@@ -80,7 +81,7 @@ impl<'de> Decoder<'de> {
         Ok(value)
     }
 
-    /// Reads a value that contains no others.
+    /// Reads a scalar value.
     fn simple_value<V: Visitor<'de>>(&mut self, visitor: V) -> Result<V::Value> {
         match self.reader.token()? {
             Token::None => visitor.visit_none(),
@@ -174,7 +175,7 @@ fn unexpected(found: Token<'_>, expected: &dyn de::Expected) -> Error {
     Error::invalid_type(Unexpected::Other(&found.to_string()), expected)
 }
 
-/// The content of a list or a map.
+/// Gives serde access to the elements of a list, or to the entries of a map.
 struct Elements<'a, 'de> {
     decoder: &'a mut Decoder<'de>,
     names: Names,

@@ -25,7 +25,7 @@ impl Encoder {
         Self::reusing(Vec::with_capacity(capacity), subject)
     }
 
-    /// Overwrites a buffer.
+    /// Creates an encoder that clears and reuses an existing buffer.
     #[inline]
     pub(super) fn reusing(mut out: Vec<u8>, subject: Subject) -> Self {
         out.clear();
@@ -82,7 +82,8 @@ impl Encoder {
         Ok(self)
     }
 
-    /// Begins a map from the name of a variant to its fields, and then those.
+    /// Begins an enum variant: opens a map with the variant's name as its key, and the list or map
+    /// of its fields.
     #[inline]
     fn open_variant(&mut self, name: &str, start: u8) -> Result<&mut Self> {
         self.open(MAP)?.write(name)?;
@@ -109,8 +110,8 @@ impl Write for Encoder {
     }
 }
 
-/// Whether this collection of the standard library forgets the order of its elements. serde does
-/// not say so. The compiler reduces this to a constant.
+/// Whether `T` is a set or a heap of the standard library, which forgets the order of insertion.
+/// serde does not expose that. The compiler reduces this function to a constant.
 fn is_set<T>() -> bool {
     let name = type_name::<T>();
     name.starts_with("&std::collections::hash::set::")
@@ -118,16 +119,16 @@ fn is_set<T>() -> bool {
         || name.starts_with("&alloc::collections::binary_heap::")
 }
 
-/// Whether this map forgets the order in which its keys were inserted.
+/// Whether the map type `T` forgets the order in which its keys were inserted.
 fn is_unordered_map<T>() -> bool {
     let name = type_name::<T>();
-    // The compiler decides the usual cases.
+    // The compiler evaluates the checks for the standard maps at compile time.
     name.starts_with("&alloc::collections::btree::map::")
         || name.starts_with("&std::collections::hash::map::")
         || is_unordered::<T>()
 }
 
-/// Defines the methods for the types that CBOR has too.
+/// Defines the serializer methods for the scalar types that CBOR supports directly.
 macro_rules! simple_values {
     ($($method:ident: $type:ty,)*) => {$(
         #[inline]
@@ -137,8 +138,8 @@ macro_rules! simple_values {
     )*};
 }
 
-// It counts as human-readable, which is the default. In flattened and untagged types, serde always
-// expects that form of a type that has two, such as `IpAddr`.
+// The encoder counts as human-readable, which is the default. In flattened and untagged types,
+// serde always expects that form of a type that has two, such as `IpAddr`.
 impl ser::Serializer for &mut Encoder {
     type Ok = ();
     type Error = Error;
@@ -173,7 +174,8 @@ impl ser::Serializer for &mut Encoder {
         let start = self.out.len();
         self.nested(value)?;
 
-        // All other values have no mark, so that a field can become optional.
+        // Tag only a `Some` that could be mistaken for `None`. Other values stay untagged, so that
+        // a field can become optional.
         if let Some(&(marker::NULL | marker::UNDEFINED | SOME)) = self.out.get(start) {
             self.out.insert(start, SOME);
         }
@@ -261,7 +263,8 @@ impl ser::Serializer for &mut Encoder {
     }
 }
 
-/// Implements a trait whose methods each write one value. `levels` are open until its end.
+/// Implements a serde trait for a container whose methods each write one value. Its `end` closes
+/// `levels` containers.
 macro_rules! unnamed_values {
     ($trait:ident, [$($method:ident),*], levels: $levels:literal) => {
         impl ser::$trait for &mut Encoder {

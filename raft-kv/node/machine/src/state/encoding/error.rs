@@ -1,4 +1,4 @@
-//! What is wrong with a value, and where.
+//! The error of encoding or decoding a value, with the path to the failing field.
 
 use std::fmt;
 
@@ -7,7 +7,7 @@ use cbor4ii::core::error::{DecodeError, EncodeError};
 /// The most bytes of a path or a reason in a message. Both may quote data.
 const SHOWN_BYTES_MAX: usize = 300;
 
-/// Boxed, because every step of an encoding returns a result.
+/// An encoding or decoding error. It is boxed, because every step of an encoding returns a result.
 #[derive(Debug)]
 pub(super) struct Error(Box<Details>);
 
@@ -35,7 +35,7 @@ impl Error {
         Self::new("this program does not keep this field, so its value would be lost")
     }
 
-    /// Keeps only the path.
+    /// Replaces the reason of the error, and keeps its path.
     pub(super) fn with_reason(mut self, why: &str) -> Self {
         why.clone_into(&mut self.0.why);
         self

@@ -1,4 +1,4 @@
-//! Encodes the types of a program as CBOR, with the names of fields and variants.
+//! Encodes the types of an application as CBOR, with the names of fields and variants.
 //!
 //! Decoding returns what was stored, or an error that names the difference. serde alone does not
 //! ensure that: it skips unknown fields, rounds numbers, and merges the duplicates in a set. Inside
@@ -38,20 +38,23 @@ const MAP: u8 = 0xbf;
 const SET: [u8; 3] = [0xd9, 0x01, 0x02];
 /// The CBOR tag 259, before a map whose type forgets the order in which keys were inserted.
 const UNORDERED: [u8; 3] = [0xd9, 0x01, 0x03];
-/// The value of a field that a type has, but does not write. It is never stored.
+/// The marker for a field that `skip_serializing_if` leaves out. It is used only in comparisons,
+/// and never stored.
 const SKIPPED: u8 = 0xe0;
 
-/// Enough for most commands and outputs.
+/// The initial capacity of an encoding buffer, which is enough for most commands and outputs.
 const INITIAL_BYTES: usize = 64;
-/// The largest buffer that a thread keeps.
+/// The largest spare buffer that a thread keeps.
 const SPARE_BYTES_MAX: usize = 4096;
 
 thread_local! {
-    /// Saves an allocation for each small value that is only encoded to be compared.
-    static SPARE: Cell<Vec<u8>> = const { Cell::new(Vec::new()) };
+    /// A reusable buffer, which saves an allocation for each small value that is only encoded to be
+    /// compared.
+    static SPARE_BUFFER: Cell<Vec<u8>> = const { Cell::new(Vec::new()) };
 }
 
-/// What is encoded.
+/// The kind of value that is encoded. It determines the depth limit, the tags, and the wording of
+/// errors.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Subject {
     Command,
@@ -64,7 +67,8 @@ pub(super) enum Subject {
 }
 
 impl Subject {
-    /// How to decode these bytes of a state as `V`, so that it would be encoded in the same way.
+    /// Chooses the kind with which to decode a stored state as `V`, so that encoding it again gives
+    /// the same tags.
     pub(super) fn of_stored_state<V>(stored: &[u8]) -> Self {
         if std::any::type_name::<V>().starts_with("serde_json::") {
             Self::UntypedState
@@ -79,7 +83,8 @@ impl Subject {
     const fn depth_max(self) -> Depth {
         match self {
             Self::Command => Depth(128),
-            // These may contain what the deepest command has brought.
+            // Outputs and states may embed the value of the deepest command, so their limit is
+            // higher.
             Self::Output | Self::State | Self::UnmarkedState | Self::UntypedState => Depth(256),
         }
     }
@@ -95,7 +100,8 @@ impl fmt::Display for Subject {
     }
 }
 
-/// How many more levels a value may have. Lists, maps, newtypes and `Some` count.
+/// The number of further nesting levels that a value may have. Lists, maps, newtypes and `Some`
+/// count.
 #[derive(Clone, Copy, Debug)]
 struct Depth(usize);
 
@@ -127,7 +133,7 @@ pub(super) fn skipped_bytes(state: &impl Serialize) -> usize {
     size(encoder().marking_skipped()).abs_diff(size(encoder()))
 }
 
-/// Decodes a value, which must keep everything that the bytes contain.
+/// Decodes a value, and fails if that would lose or change any stored data.
 pub(super) fn decode<V>(subject: Subject, stored: &[u8]) -> Result<V, StateError>
 where
     V: Serialize + DeserializeOwned,
@@ -148,7 +154,8 @@ where
         return Ok(value);
     }
 
-    // Some edits only look like a loss. Telling them apart takes a second pass.
+    // Some edits of a type, such as a rename with an alias, only look like a loss. Recognizing them
+    // takes a second pass.
     let names = Decoder::new(stored, subject.depth_max()).names_in::<V>()?;
     let read = Encoder::new(stored.len(), subject)
         .marking_skipped()
@@ -157,14 +164,14 @@ where
     Ok(value)
 }
 
-/// The encoding of a value, unless that is equal to `expected`.
+/// Encodes a value. Returns `None` if the encoding equals `expected`.
 fn encode_if_different(
     value: &impl Serialize,
     expected: &[u8],
     subject: Subject,
 ) -> Result<Option<Vec<u8>>, Error> {
     let encoder = if expected.len() <= SPARE_BYTES_MAX {
-        Encoder::reusing(SPARE.take(), subject)
+        Encoder::reusing(SPARE_BUFFER.take(), subject)
     } else {
         Encoder::new(expected.len(), subject)
     };
@@ -174,13 +181,14 @@ fn encode_if_different(
         return Ok(Some(encoded));
     }
     if encoded.capacity() <= SPARE_BYTES_MAX {
-        SPARE.set(encoded);
+        SPARE_BUFFER.set(encoded);
     }
     Ok(None)
 }
 
-/// Checks bytes that `V` itself has written. No edit explains a difference here, so even a field
-/// that appears is a change: another default, or another variant of an untagged enum.
+/// Checks that bytes which `V` itself has written decode to the same value. No edit explains a
+/// difference here, so even an added field is an error: it comes from another default, or from
+/// another variant of an untagged enum.
 pub(super) fn verify<V>(subject: Subject, written: &[u8]) -> Result<(), StateError>
 where
     V: Serialize + DeserializeOwned,

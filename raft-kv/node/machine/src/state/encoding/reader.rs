@@ -1,4 +1,4 @@
-//! Reads encoded values without knowing their types.
+//! Reads CBOR values as tokens, without knowing their Rust types.
 
 use std::convert::Infallible;
 use std::fmt;
@@ -15,7 +15,7 @@ const BIG_NEGATIVE: u8 = 0xc3;
 /// The names of the fields of a struct, or of the variants of an enum, with their aliases.
 pub(super) type Names = &'static [&'static str];
 
-/// A simple value, or the start of one that contains others.
+/// A CBOR token: a scalar value, or the start of a container.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(super) enum Token<'a> {
     None,
@@ -34,7 +34,7 @@ pub(super) enum Token<'a> {
     Skipped,
 }
 
-/// The bytes that are not read yet.
+/// A cursor over CBOR bytes. It holds the bytes that are not read yet.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Reader<'a>(pub(super) &'a [u8]);
 
@@ -72,7 +72,7 @@ impl<'a> Reader<'a> {
         self.0.first() == Some(&byte)
     }
 
-    /// Reads the next byte if it is this one.
+    /// Consumes the next byte if it equals `byte`, and returns whether it did.
     #[inline]
     pub(super) fn consume(&mut self, byte: u8) -> bool {
         let is_next = self.starts_with(byte);
@@ -118,7 +118,8 @@ impl<'a> Reader<'a> {
         Ok(values)
     }
 
-    /// Only for bytes whose depth the encoder or the decoder has checked.
+    /// Skips the next value. This recurses, so the encoder or the decoder must have checked the
+    /// depth.
     fn skip_value(&mut self) -> Result<(), Error> {
         match self.token()? {
             Token::Some => self.skip_value()?,
@@ -132,7 +133,7 @@ impl<'a> Reader<'a> {
         Ok(())
     }
 
-    /// The next value, as a step in the path of an error.
+    /// Formats the next value as a segment of the path in an error message.
     pub(super) fn name(mut self) -> String {
         match self.token() {
             Ok(Token::Text(name)) => name.escape_debug().to_string(),

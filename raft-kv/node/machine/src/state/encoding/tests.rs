@@ -159,7 +159,7 @@ fn large_structs_at_the_greatest_depth_fit_on_the_stack() {
 
 proptest! {
     #[test]
-    fn damaged_bytes_cause_no_panic(position: prop::sample::Index, byte: u8) {
+    fn corrupt_bytes_cause_no_panic(position: prop::sample::Index, byte: u8) {
         let trees = [tree(2), Tree::Pair(-100, 0.5), Tree::Named { a: Some(None) }];
         let mut bytes = encode(Subject::State, &trees).unwrap();
         let (start, _) = bytes.split_at(position.index(bytes.len()));

@@ -64,7 +64,7 @@ pub(super) fn command_replies() -> Vec<Sample> {
             "0101 636c75737465722d6964656e7469747901020304 0000 03",
         ),
         (
-            "refused: too many outstanding",
+            "rejected: too many outstanding",
             respond(Ok(Reply::Session(SessionReply::TooManyOutstanding))),
             "0101 636c75737465722d6964656e7469747901020304 0000 04",
         ),
@@ -428,12 +428,12 @@ pub(super) fn file_check() -> Vec<Sample> {
     }];
     vec![
         (
-            "admin check files",
+            "admin scrub",
             Value::Request(Request::Admin(Admin::CheckFiles { start: true })),
             "010100 02 0801",
         ),
         (
-            "file check",
+            "scrub report",
             respond(Ok(Reply::Admin(AdminReply::FileCheck(Some(check))))),
             "0101 636c75737465722d6964656e7469747901020304 0003 0301010709010001040161016200",
         ),

@@ -1,4 +1,4 @@
-//! What a node says when it differs from other members.
+//! `Divergence`: the error that a node reports when its results differ from those of other members.
 
 use std::fmt;
 use std::ops::RangeInclusive;

@@ -1,4 +1,4 @@
-//! The hashes of this node's outputs and states.
+//! Keeps recent hashes of this node's command outputs and states, for the divergence check.
 
 use std::collections::VecDeque;
 
@@ -8,30 +8,31 @@ use raft_node_protocol::wire::asks_for_hash;
 
 use crate::{Applied, Backend};
 
-/// The node keeps the last sums at multiples of each of these numbers. So two members have a sum
+/// The index intervals at which recent sums of output hashes are kept. So two members have a sum
 /// for the same entry even if one is far ahead, and for each entry if they are close.
 const SUM_STEPS: [u64; 5] = [1, 1 << 4, 1 << 8, 1 << 12, 1 << 16];
+/// The number of sums that are kept for each index interval.
 const SUMS_MAX: usize = 32;
-/// The most sums for snapshots that have begun, but that the log has not recorded.
+/// The maximum number of sums kept for snapshots that have begun, but are not recorded in the log.
 const NEW_SNAPSHOTS_MAX: usize = 4;
 
-/// The interval at which a cheap hash of the state is kept, in entries.
+/// The interval at which a state hash is kept if it needs no scan, in entries.
 const STATE_STEP: u64 = 256;
 const REGULAR_STATES_MAX: usize = 16;
 const REQUESTED_STATES_MAX: usize = 4;
 
-/// Indexes of entries, each with a hash. The oldest is first.
+/// Recent `(log index, hash)` pairs, oldest first.
 type Recent = VecDeque<(u64, u64)>;
 
-/// What the backend has hashed since the start.
+/// The hashes of command outputs and states that this node's backend has computed.
 #[derive(Debug, Default)]
 pub(crate) struct OwnHashes {
     run: Run,
-    /// See [`HashReport::copied_at`](crate::wire::HashReport::copied_at).
+    /// The index at which this node copied its database from another member, or zero.
     pub(crate) copied_at: Index,
-    /// The number of scans in progress.
+    /// The number of state scans in progress.
     pub(crate) scans_running: usize,
-    /// The number of scans that have ended.
+    /// The number of state scans that have finished, with or without success.
     pub(super) scans_ended: u64,
     /// The size of the state at the last scan.
     pub(super) state_bytes: u64,
@@ -39,27 +40,28 @@ pub(crate) struct OwnHashes {
     pub(crate) is_unstable: bool,
 }
 
-/// The hashes of the entries that this node has applied to one state, without a gap.
+/// The hashes of one *run*: consecutive entries that this node has applied to one state.
 #[derive(Debug, Default)]
 struct Run {
     number: u64,
-    /// The entry before the first one.
+    /// The index before the first entry of the run.
     base: Index,
     last: Index,
     sum: HashSum,
     sums: [Recent; SUM_STEPS.len()],
-    /// The sum at the snapshot that the log has recorded, and those at later snapshots.
+    /// The index and the output sum of the snapshot that the log has recorded.
     recorded_snapshot: Option<(u64, u64)>,
+    /// The output sums of later snapshots, which have begun but may not be recorded yet.
     new_snapshots: Recent,
     regular_states: Recent,
     requested_states: Recent,
-    /// The entry of the last scan, even if that has failed.
+    /// The index of the last state scan, even if that scan has failed.
     scanned: Index,
     failure: Option<String>,
 }
 
 impl OwnHashes {
-    /// Forgets all hashes, and begins a run after this entry.
+    /// Forgets all hashes, and begins a new run after index `base`.
     pub(crate) fn restart(&mut self, base: Index) {
         self.run = Run {
             number: self.run.number + 1,
@@ -69,7 +71,7 @@ impl OwnHashes {
         };
     }
 
-    /// Keeps the hashes for an entry that the backend has just applied.
+    /// Records the hashes for an entry that the backend has just applied.
     pub(crate) fn add_entry<B: Backend>(
         &mut self,
         entry: &Entry,
@@ -79,7 +81,8 @@ impl OwnHashes {
         let at = entry.id.index;
         match (applied, &entry.payload) {
             (Applied::Output { hash, .. }, _) => self.add_output(at, *hash),
-            // The other members have added an output that this node does not know.
+            // Begin a new run: the other members have summed an output that this node does not
+            // know.
             (Applied::NoOutput, Payload::Command(_)) => self.restart(at),
             (Applied::NoOutput, Payload::Noop | Payload::Membership(_)) => self.add_output(at, 0),
         }
@@ -127,7 +130,7 @@ impl OwnHashes {
         self.run.failure = None;
     }
 
-    /// Why the last scan has given no hash, if so.
+    /// The reason why the last state scan produced no hash, if it produced none.
     pub(super) fn why_no_hash(&self) -> Option<&str> {
         if self.is_unstable {
             return Some(
@@ -140,7 +143,7 @@ impl OwnHashes {
     pub(crate) fn end_scan(&mut self, at: Index, scanned: Result<Scanned, String>) {
         self.scans_running -= 1;
         self.scans_ended += 1;
-        // The state was replaced meanwhile.
+        // Ignore the result if the state was replaced during the scan.
         if at <= self.run.base {
             return;
         }
@@ -162,8 +165,8 @@ impl OwnHashes {
         }
     }
 
-    /// A number that no other run of any node has. After a rollback, a boot repeats, but the core's
-    /// `seed` does not.
+    /// An id of the current run that is unique across all nodes. After a disk rollback, a boot
+    /// number repeats, but the core's `seed` does not.
     pub(super) fn run_id(&self, identity: Identity, seed: u64) -> u64 {
         let member = ItemHash::new(Kind::WHOLE).word(identity.member.incarnation.0);
         let start = member.word(identity.boot.0).word(seed);
@@ -178,13 +181,13 @@ impl OwnHashes {
         self.run.number
     }
 
-    /// The sum of all outputs of this run.
+    /// The sum of the hashes of all outputs in the current run.
     pub(super) fn sum(&self) -> u64 {
         self.run.sum.value()
     }
 
-    /// Keeps the sum for a snapshot of the present state, because a replay may begin there.
-    /// `recorded` is the end of the snapshot that the log has recorded last.
+    /// Keeps the output sum for a snapshot of the current state, because a replay may begin there.
+    /// `recorded` is the last index of the newest snapshot that the log has recorded.
     pub(crate) fn begin_snapshot(&mut self, recorded: Index) {
         let run = &mut self.run;
         while let Some(sum) = run.new_snapshots.pop_front_if(|(at, _)| *at <= recorded.0) {
@@ -198,7 +201,8 @@ impl OwnHashes {
         );
     }
 
-    /// The sums of the outputs, also at the snapshots from which a replay may begin. They ascend.
+    /// The kept output sums by ascending index, including those at the snapshots from which a
+    /// replay may begin.
     pub(super) fn outputs_for_replay(&self) -> Vec<(u64, u64)> {
         let mut sums = self.outputs();
         sums.extend(
@@ -212,7 +216,7 @@ impl OwnHashes {
         sums
     }
 
-    /// The sums of the outputs, ascending.
+    /// The kept sums of output hashes, as `(index, sum)` by ascending index.
     pub(super) fn outputs(&self) -> Vec<(u64, u64)> {
         let mut outputs: Vec<(u64, u64)> = Vec::with_capacity(SUM_STEPS.len() * SUMS_MAX);
         for &(index, sum) in self.run.sums.iter().flat_map(|sums| sums.iter().rev()) {
@@ -226,7 +230,8 @@ impl OwnHashes {
         outputs
     }
 
-    /// The hashes of states, ascending. `current` is that of the present state, if it is cheap.
+    /// The kept state hashes, by ascending index. `current` is the hash of the current state, if it
+    /// is known without a scan.
     pub(crate) fn states(&self, current: Option<u64>) -> Vec<(u64, u64)> {
         let run = &self.run;
         let kept = run.regular_states.iter().chain(&run.requested_states);
@@ -239,7 +244,7 @@ impl OwnHashes {
     }
 }
 
-/// Whether all members hash their whole states after this entry.
+/// Whether `entry` is the command that makes all members hash their whole state.
 #[inline]
 pub(crate) fn is_hash_request(entry: &Entry) -> bool {
     matches!(&entry.payload, Payload::Command(command) if asks_for_hash(command))
@@ -258,7 +263,8 @@ mod tests {
 
     use super::*;
 
-    /// Otherwise, members of two releases would report a difference during an upgrade.
+    /// Pins the sum's value. If it changed, members of two releases would report divergence during
+    /// an upgrade.
     #[test]
     fn the_sum_of_outputs_does_not_change() {
         let mut hashes = OwnHashes::default();

@@ -1,9 +1,10 @@
-//! Notices members that have applied the same entries with different results.
+//! The divergence check: detects members that have applied the same entries with different results.
 //!
-//! The backend hashes each output. Once in an election timeout, each member sends its recent
-//! [hashes] to all others, until they have confirmed them. So an idle cluster sends nothing. Each
-//! member compares itself with each other one, as a [pair]. The leader has no say in this. After
-//! a restart, a node also compares its [replay] with its own earlier outputs.
+//! The backend hashes each command's output. Once per election timeout, each member sends its
+//! recent [hashes] to all others, until they have acknowledged them. So an idle cluster sends
+//! nothing. Each member compares itself with each other member, [pairwise]. The leader has no
+//! special role in this. After a restart, a node also compares its [replay] with its own earlier
+//! outputs.
 //!
 //! A member is *outvoted* by a majority of independent witnesses. A copy of a database has all the
 //! faults of its source, so it is a witness only of differences that have begun after the copy.
@@ -34,37 +35,41 @@ pub use divergence::Divergence;
 use pair::Pair;
 use replay::ReplayCheck;
 
-/// Limits the time between reports, if the election timeout is long.
+/// The longest interval between hash reports. It applies if the election timeout is long.
 const REPORT_PAUSE_MAX: Duration = Duration::from_secs(3);
-/// Scans read at most this much on average, unless the next one would take over a day to come.
+/// The average read rate that state scans stay below, unless scans would be over a day apart.
 const SCAN_BYTES_PER_SECOND: u64 = 128 << 10;
+/// The longest interval between state scans that a large or idle state can cause.
 const SCAN_PAUSE_MAX: Duration = Duration::from_hours(24);
-/// The pause after a restart. If all members have restarted, none remembers a difference.
+/// The delay of the first state scan after a restart. It is short, because no member remembers a
+/// divergence if all have restarted.
 const SCAN_PAUSE_AFTER_RESTART: Duration = Duration::from_secs(5);
 
+/// Exchanges hashes with the other members, and detects replica divergence.
 #[derive(Debug, Default)]
 pub(crate) struct Comparisons {
     pub(crate) replay: ReplayCheck,
     peers: BTreeMap<MemberId, Peer>,
     divergence: Option<Divergence>,
     report_at_ticks: u64,
-    /// The number of scans whose end was noticed here.
+    /// The number of finished state scans as of the last tick.
     scans_ended: u64,
-    /// When the last scan has ended, or was proposed.
+    /// When the last state scan ended, or was proposed.
     scanned_at_ticks: Option<u64>,
     skips_pause: bool,
 }
 
-/// Another member.
+/// The state of the hash exchange with one other member.
 #[derive(Debug, Default)]
 struct Peer {
     pair: Pair,
-    /// The stamp of its last report.
+    /// The stamp of the last hash report from the peer.
     heard: Option<u64>,
-    /// The stamp of this node that it has confirmed.
+    /// The stamp of this node's last hash report that the peer has acknowledged.
     confirmed: Option<u64>,
     wants_reply: bool,
-    /// Its last entry. None unless its hashes have the format of this node.
+    /// The peer's applied index. `None` unless the peer's hashes have the same format as this
+    /// node's.
     applied: Option<Index>,
 }
 
@@ -73,13 +78,13 @@ impl Comparisons {
         self.divergence.as_ref().or(self.replay.divergence())
     }
 
-    /// The newest entry after which the whole state was compared with that of another member.
+    /// The highest index at which this node's whole state was compared with another member's.
     pub(crate) fn states_compared(&self) -> Index {
         let all = self.peers.values().map(|peer| peer.pair.states_compared);
         Index(all.max().unwrap_or(0))
     }
 
-    /// Lets the next scan come without the usual pause.
+    /// Makes the next state scan due at once, regardless of the scan interval.
     pub(crate) fn scan_soon(&mut self) {
         self.skips_pause = true;
     }
@@ -110,7 +115,7 @@ impl Comparisons {
     ) {
         self.replay.tick(local, out);
 
-        // An operator may wait for the result of a scan.
+        // Send reports at once when a scan ends, because an operator may wait for its result.
         if self.scans_ended != local.hashes.scans_ended {
             self.scans_ended = local.hashes.scans_ended;
             self.scanned_at_ticks = Some(local.ticks);
@@ -126,7 +131,7 @@ impl Comparisons {
         self.send_reports(backend, local, out);
 
         if backend.state_hash().is_none() && self.is_scan_due(local) && self.needs_scan(local) {
-            // A refused proposal is repeated with the next reports.
+            // A rejected proposal is retried with the next reports.
             let proposed = local.core_mut().propose(vec![hash_command()]);
             if proposed.is_ok() {
                 self.skips_pause = false;
@@ -135,7 +140,7 @@ impl Comparisons {
         }
     }
 
-    /// Passes a report. `from` is the node that the handshake of the connection named.
+    /// Handles a peer's hash report. `from` is the node that the connection's handshake named.
     pub(crate) fn receive(
         &mut self,
         from: MemberId,
@@ -143,7 +148,7 @@ impl Comparisons {
         backend: &impl Backend,
         local: &mut LocalNode,
     ) {
-        // Strangers raise no alarm, and get no hashes.
+        // Ignore non-members: they raise no alarm, and get no hashes.
         let Some(peer) = self.peers.get_mut(&from) else {
             return;
         };
@@ -200,7 +205,7 @@ impl Comparisons {
         }
     }
 
-    /// Decides which members are outvoted, and what this node says about itself.
+    /// Decides which members are outvoted, and updates the divergence that this node reports.
     fn judge(&mut self, local: &mut LocalNode) {
         let mut is_outvoted = false;
         for (member, mut difference) in self.differences().collect::<Vec<_>>() {
@@ -209,12 +214,17 @@ impl Comparisons {
             } else if difference.outvoted == Some(member.node.0) && !self.may_have_majority(local) {
                 difference.outvoted = None;
             }
-            let peer = self.peers.get_mut(&member).expect("it was just listed");
+            let peer = self
+                .peers
+                .get_mut(&member)
+                .expect("each difference belongs to a peer");
             peer.pair.difference = Some(difference);
             is_outvoted |= difference.outvoted == Some(local.me().node.0);
         }
 
-        let first = self.differences().min_by_key(|(_, it)| it.first_seen);
+        let first = self
+            .differences()
+            .min_by_key(|(_, difference)| difference.first_seen);
         let copied_at = local.hashes.copied_at.0;
         self.divergence = first.map(|(_, first)| Divergence {
             members: self.differences().map(|(member, _)| member.node).collect(),
@@ -235,9 +245,14 @@ impl Comparisons {
         peers.filter_map(|(member, peer)| Some((*member, peer.pair.difference?)))
     }
 
-    /// Whether a majority of the voters is on this node's side against a member, each by itself.
+    /// Whether a majority of the voters independently agrees with this node, and not with
+    /// `against`.
     fn has_majority(&self, against: MemberId, difference: Difference, local: &LocalNode) -> bool {
-        let against = &self.peers.get(&against).expect("it is a member").pair;
+        let against = &self
+            .peers
+            .get(&against)
+            .expect("the diverging member is a peer")
+            .pair;
 
         let mut agreeing: Vec<NodeId> = Vec::new();
         if !against.may_be_inherited(local.hashes.copied_at.0) {
@@ -279,8 +294,9 @@ impl Comparisons {
         local.role() == RoleName::Leader && local.hashes.scans_running == 0 && local.ticks >= due_at
     }
 
-    /// Whether the state has changed since the last scan, or a member has missed that one. Even
-    /// an idle state is scanned daily, because its hardware may change it.
+    /// Whether a state scan is needed: the state has changed since the last scan, or a member has
+    /// missed that scan. Even an idle state is scanned daily, because faulty hardware may change
+    /// it.
     fn needs_scan(&self, local: &LocalNode) -> bool {
         if local.hashes.is_unstable {
             return false;
@@ -301,7 +317,7 @@ impl Comparisons {
     }
 }
 
-/// The part of a report that is the same for all members.
+/// Builds the fields of this node's hash report that are the same for all receivers.
 fn own_hashes(backend: &impl Backend, local: &LocalNode) -> HashReport {
     HashReport {
         format: backend.report().hash_format,
@@ -313,7 +329,7 @@ fn own_hashes(backend: &impl Backend, local: &LocalNode) -> HashReport {
     }
 }
 
-/// See [`HashReport::stamp`].
+/// Computes [`HashReport::stamp`], which changes whenever this node has news for the receiver.
 fn stamp(difference: Option<Difference>, local: &LocalNode) -> u64 {
     let mut stamp = ItemHash::new(Kind::WHOLE)
         .word(local.hashes.run_id(local.identity, local.config.core.seed))

@@ -1,30 +1,33 @@
-//! Compares this node with one other member.
+//! Compares this node's output and state hashes with those of one other member.
 //!
-//! The two began their sums of outputs at different entries. While their outputs are equal, the
-//! *offset* between their sums stays the same. So any two entries for which both have a sum compare
-//! all outputs between them, however many reports were lost.
+//! The two members began their sums of output hashes at different entries. While their outputs are
+//! equal, the *offset* between their sums stays the same. So any two entries for which both have a
+//! sum compare all outputs between them, however many reports were lost.
 
 use crate::wire::{Difference, HashReport};
 
+/// The result of comparing this node's hashes with one peer's.
 #[derive(Debug, Default)]
 pub(super) struct Pair {
-    /// The XOR of both runs. The next three fields are only valid for these.
+    /// The XOR of both members' run ids. The next three fields are reset when it changes.
     runs: u64,
     outputs: Option<Offset>,
-    /// The newest entry after which the states were compared.
+    /// The highest index at which the two members' states were compared.
     pub(super) states_compared: u64,
-    /// The newest entry after which they were equal.
+    /// The highest index at which the two members' states were equal.
     pub(super) states_equal: u64,
     pub(super) difference: Option<Difference>,
-    /// See [`HashReport::copied_at`].
+    /// The index at which the peer copied its database from a member. See
+    /// [`HashReport::copied_at`].
     pub(super) copied_at: u64,
-    /// Like `states_equal`, but it outlasts restarts of the other member.
+    /// The highest index at which the states were equal, kept across restarts of the peer.
     last_equal: u64,
 }
 
+/// The offset between two members' sums of output hashes.
 #[derive(Clone, Copy, Debug)]
 struct Offset {
-    /// The outputs are compared after this entry, and up to `index`.
+    /// The index after which the outputs have been compared, up to `index`.
     since: u64,
     index: u64,
     value: u64,
@@ -55,7 +58,10 @@ impl Pair {
             self.add(reported);
         }
 
-        if self.difference.is_some_and(|it| self.has_ended(it)) {
+        if self
+            .difference
+            .is_some_and(|difference| self.has_ended(difference))
+        {
             self.difference = None;
         }
     }
@@ -121,19 +127,19 @@ impl Pair {
         }
     }
 
-    /// Only equal states end a difference. They do not explain different outputs, whose cause is
-    /// still there until one of the two members begins another run.
+    /// Whether a difference is resolved, which takes equal states. Equal states do not explain
+    /// different outputs, whose cause remains until one of the two members begins another run.
     fn has_ended(&self, difference: Difference) -> bool {
         self.states_equal >= difference.last_seen && difference.outputs_in != Some(self.runs)
     }
 
-    /// Whether a state that was copied at this entry may have inherited its difference from this
-    /// member. It has not if the difference has begun later.
+    /// Whether a state that was copied at index `copied_at` may have inherited its difference from
+    /// this peer. That is ruled out if the difference began after the copy.
     pub(super) fn may_be_inherited(&self, copied_at: u64) -> bool {
         copied_at > 0 && copied_at >= self.last_equal
     }
 
-    /// Whether this member agrees with this node, where a third one differs from it.
+    /// Whether this peer agrees with this node at the index where a third member differs.
     pub(super) fn is_witness(&self, third: Difference) -> bool {
         let has_compared = match (third.outputs_in, self.outputs) {
             (Some(_), Some(outputs)) => {
@@ -145,7 +151,7 @@ impl Pair {
     }
 }
 
-/// The entries that are in both lists, each with the offset between its hashes.
+/// The indexes that are in both lists, each with the offset between its two hashes.
 fn offsets(own: &[(u64, u64)], other: &[(u64, u64)]) -> impl Iterator<Item = (u64, u64)> {
     own.iter().filter_map(|&(index, hash)| {
         let position = other.binary_search_by_key(&index, |&(at, _)| at).ok()?;

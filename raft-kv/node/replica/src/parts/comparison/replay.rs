@@ -1,4 +1,4 @@
-//! Notices a replay whose outputs differ from those that this node has computed before.
+//! Detects a log replay whose outputs differ from those that this node computed before its restart.
 //!
 //! After a restart, a node applies the entries after its snapshot again. If `apply` has changed,
 //! that rewrites acknowledged results, on all members alike. So the node records the sums of its
@@ -20,9 +20,10 @@ use crate::ticks::ticks_in;
 use crate::wire::RecordedOutputs;
 use crate::{FormedDisk, Notice, WorkerJob};
 
-/// The shortest time between two records.
+/// The shortest interval between two writes of the output sums to disk.
 const RECORD_PAUSE: Duration = Duration::from_millis(500);
 
+/// Records output sums on disk, and compares the log replay after a restart with them.
 #[derive(Debug, Default)]
 pub(crate) struct ReplayCheck {
     change: Change,
@@ -32,27 +33,30 @@ pub(crate) struct ReplayCheck {
     last_term: u64,
     last_equal: Option<Equal>,
     divergence: Option<Divergence>,
-    /// The last entry that this process has recorded.
+    /// The highest index whose output sum this process has recorded.
     recorded: Index,
     record_at_ticks: u64,
 }
 
-/// What has changed since the outputs were recorded. This decides what a difference means.
+/// How the binary has changed since the outputs were recorded. This decides what a difference in
+/// the replay means.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 enum Change {
-    /// `apply` is not deterministic. The node raises an alarm and goes on, because there is no
-    /// other build to return to.
+    /// The build is the same, so a difference means that `apply` is not deterministic. The node
+    /// raises an alarm and continues, because there is no other build to return to.
     #[default]
     Nothing,
-    /// A rule has changed. The node does not start. For entries that its own log lacks, it is too
-    /// late for that, and it raises the alarm.
+    /// The build is new, so a difference means that the logic of `apply` has changed. The node does
+    /// not start. For entries that its own log lacks, it is too late for that, and it raises the
+    /// alarm.
     Build,
-    /// Equal results may have other hashes now. The node only logs a warning.
+    /// The output type has changed, so equal results may have other hashes now. The node only logs
+    /// a warning.
     OutputShape,
 }
 
-/// An entry up to which the outputs were equal. Both sums began at different entries, so equal
-/// outputs keep the offset between them.
+/// An entry up to which the replayed outputs matched the recorded ones. The two sums began at
+/// different entries, so equal outputs keep the offset between them constant.
 #[derive(Clone, Copy, Debug)]
 struct Equal {
     run: u64,
@@ -61,8 +65,8 @@ struct Equal {
 }
 
 impl ReplayCheck {
-    /// Takes the record from the content of a disk, and raises its commit index to the last
-    /// recorded entry. So the replay needs no leader.
+    /// Takes the recorded outputs from `disk`, and advances its commit index to the last recorded
+    /// entry, so that the replay needs no leader.
     pub(crate) fn new(build: &Build, disk: &mut FormedDisk) -> Self {
         let recorded = match disk.recorded_outputs.take() {
             Some(recorded) if recorded.cluster == disk.cluster.0 => recorded,
@@ -92,7 +96,7 @@ impl ReplayCheck {
         }
     }
 
-    /// Whether the replay has to go on before the node may connect to others.
+    /// Whether the replay must continue before the node may connect to its peers.
     pub(crate) fn delays_start(&self) -> bool {
         self.change == Change::Build && !self.expected.is_empty()
     }
@@ -162,7 +166,7 @@ impl ReplayCheck {
         }
     }
 
-    /// Records the outputs so far, unless the old record is still needed.
+    /// Writes the current output sums to disk, unless the replay still needs the old record.
     pub(crate) fn record(&mut self, local: &LocalNode, out: &mut impl Outbox) {
         let Some(build) = &local.config.build else {
             return;
@@ -182,9 +186,9 @@ impl ReplayCheck {
     }
 }
 
-/// Whether a node that stops should wait a moment, until all members have applied the whole log.
-/// If all stop at once, only the leader would otherwise record the last acknowledged outputs, and
-/// the followers could form a quorum with a new build.
+/// Whether a stopping node should wait briefly, until all members have applied the whole log. If
+/// all stop at once, only the leader would otherwise record the last acknowledged outputs, and the
+/// followers could form a quorum with a new build.
 pub(crate) fn awaits_last_outputs(local: &LocalNode) -> bool {
     let is_unfinished =
         |core: &Raft| local.applied < core.last().index || core.needs_commit_broadcast();

@@ -1,4 +1,4 @@
-//! What a member concludes from the hashes of the others.
+//! Tests of the divergence check: which members count as diverged or outvoted, and when to scan.
 
 use raft_core::ChangeStep;
 use raft_node_machine::hash::Scanned;
@@ -58,7 +58,8 @@ impl Members {
         self.exchange();
     }
 
-    /// A member replaces its state by that of another one.
+    /// Simulates that the member at position `at` replaces its state with a copy of another
+    /// member's.
     fn copy(&mut self, at: usize) {
         let local = &mut self.cluster.nodes[at];
         local.hashes.copied_at = local.applied;
@@ -66,7 +67,7 @@ impl Members {
         self.exchange();
     }
 
-    /// Delivers reports until the members rest.
+    /// Delivers hash reports until no member sends any more.
     fn exchange(&mut self) {
         let backend = Probe::backend();
         for _ in 0..10 {

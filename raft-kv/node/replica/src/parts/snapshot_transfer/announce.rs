@@ -1,4 +1,4 @@
-//! The leader's side of a transfer.
+//! The leader's side of a snapshot transfer: announces the snapshot until the follower has it.
 
 use std::collections::BTreeMap;
 
@@ -11,58 +11,58 @@ use crate::parts::{LocalNode, Outbox};
 use crate::wire::{PeerMessage, SnapshotMessage, SnapshotProgress};
 use crate::{Notice, WorkerJob};
 
-/// A follower may answer without progress for this number of election timeouts. It may be busy with
-/// a large file.
+/// For how many election timeouts a follower may respond without making progress, before the
+/// transfer ends. The follower may be busy with a large file.
 const STUCK_TIMEOUTS: u64 = 60;
 
-/// Limit on the pause after a follower has given up, in election timeouts.
+/// The longest backoff after a failed snapshot transfer, in election timeouts.
 const PAUSE_MAX: u64 = 8;
 
-/// After a failed transfer, the file is checked. If transfers of the same file go on failing, it is
-/// checked again each time this number of them has failed.
+/// The number of failed transfers between two verifications of one snapshot file. The first failure
+/// always causes a verification.
 const VERIFY_EVERY: u32 = 16;
 
 /// A snapshot that is announced to a follower. All times are ticks since the start.
 #[derive(Clone, Debug)]
 struct Announcement {
-    /// The message of the core to send at the end.
+    /// The core's `InstallSnapshot`, which is sent when the transfer is complete.
     envelope: Envelope,
     file: SnapshotFile,
     /// When to send the next announcement.
     repeat_at: u64,
     heard_at: u64,
-    /// The number of blocks that the follower has stored, and when that has changed.
+    /// The number of blocks that the follower has reported as stored.
     blocks: u64,
+    /// When the follower's number of stored blocks last changed.
     progress_at: u64,
 }
 
-/// How a transfer has ended.
+/// The outcome of a snapshot transfer to a follower.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Ended {
     Complete,
-    /// It would fail again if it were repeated at once.
+    /// The follower has reported a failure. An immediate retry would fail again.
     Failed(&'static str),
-    /// The follower does not answer, or hangs.
+    /// The follower does not respond, or makes no progress.
     Silent(&'static str),
-    /// It is not needed any more.
+    /// A newer transfer, or a change of leader, has superseded the transfer.
     Replaced,
 }
 
-/// The transfers of this leader to its followers.
+/// The snapshot transfers from this leader to its followers.
 #[derive(Debug, Default)]
 pub(crate) struct Announcements {
     announced: BTreeMap<NodeId, Announcement>,
-    /// The pause before the next transfer to a follower that could not store the last one, in
-    /// ticks.
+    /// The backoff before the next transfer to each follower whose last transfer failed, in ticks.
     pauses: BTreeMap<NodeId, u64>,
-    /// The last file that was checked because its transfer had failed, and how often it has failed
-    /// since.
+    /// The last snapshot file that was verified after a failed transfer, and the number of its
+    /// failed transfers since then.
     verified: Option<(SnapshotFile, u32)>,
 }
 
 impl Announcements {
-    /// The core wants a follower to install the newest snapshot. The follower must have the file
-    /// before this message.
+    /// Starts a transfer when the core wants a follower to install the newest snapshot. `envelope`
+    /// is held back until the follower has the file.
     pub(crate) fn on_send_snapshot(
         &mut self,
         envelope: Envelope,
@@ -76,13 +76,13 @@ impl Announcements {
         };
         let id = *id;
         let Some(file) = snapshots.file(snapshot.last) else {
-            // A newer snapshot has replaced this one. The core tries again with that.
+            // A newer snapshot has replaced this one. The core retries with the newer snapshot.
             local.core_mut().snapshot_transfer_ended(id, false);
             return;
         };
 
         self.end_announcement(to, Ended::Replaced, local, out);
-        // A newer snapshot may replace the file before the follower has all of it.
+        // Keep the file open: a newer snapshot may replace it before the follower has all of it.
         out.start_job(WorkerJob::Hold { file });
 
         let begins_at = local.ticks + self.pauses.get(&to).copied().unwrap_or(0);
@@ -98,7 +98,7 @@ impl Announcements {
         self.announce_snapshot(to, local, out);
     }
 
-    /// Repeats announcements, and ends those that make no progress.
+    /// Repeats the snapshot announcements, and ends the transfers that make no progress.
     pub(crate) fn tick(&mut self, local: &mut LocalNode, out: &mut impl Outbox) {
         let followers: Vec<NodeId> = self.announced.keys().copied().collect();
         for to in followers {
@@ -110,7 +110,10 @@ impl Announcements {
     }
 
     fn end_of_announcement(&self, to: NodeId, local: &LocalNode) -> Option<Ended> {
-        let announcement = self.announced.get(&to).expect("it is announced");
+        let announcement = self
+            .announced
+            .get(&to)
+            .expect("the follower has a transfer");
 
         if local.role() != RoleName::Leader || announcement.envelope.term < local.term() {
             // The next leader continues the transfer.
@@ -124,9 +127,12 @@ impl Announcements {
         }
     }
 
-    /// Sends the announcement if it is due.
+    /// Announces the snapshot to follower `to`, if an announcement is due.
     fn announce_snapshot(&mut self, to: NodeId, local: &LocalNode, out: &mut impl Outbox) {
-        let announcement = self.announced.get_mut(&to).expect("it is announced");
+        let announcement = self
+            .announced
+            .get_mut(&to)
+            .expect("the follower has a transfer");
         if local.ticks < announcement.repeat_at {
             return;
         }
@@ -150,7 +156,8 @@ impl Announcements {
         out: &mut impl Outbox,
     ) {
         let announcement = self.announced.get_mut(&from);
-        let Some(announcement) = announcement.filter(|it| it.file == file) else {
+        let Some(announcement) = announcement.filter(|announcement| announcement.file == file)
+        else {
             return;
         };
 
@@ -168,7 +175,8 @@ impl Announcements {
                 Ended::Failed("the follower could not install it; see the logs of both nodes")
             }
             SnapshotProgress::NotFound => {
-                // So this node's copy is damaged too. The backend finds its damage by reading.
+                // No node has the block, so this node's copy is corrupt too. Verify the snapshot
+                // file; the backend detects corruption in its own files when it reads them.
                 if self.is_suspect(file) {
                     out.start_job(WorkerJob::Verify { file });
                 }
@@ -178,7 +186,8 @@ impl Announcements {
         self.end_announcement(from, how, local, out);
     }
 
-    /// Ends a transfer. After a complete one, the follower gets the message of the core.
+    /// Ends the transfer to follower `to`. After a complete transfer, sends the core's
+    /// `InstallSnapshot`.
     fn end_announcement(
         &mut self,
         to: NodeId,
@@ -210,7 +219,8 @@ impl Announcements {
                 self.pauses.remove(&to);
                 out.send_envelope(envelope);
             }
-            // Each attempt may fetch the whole file again, so the pause doubles after each failure.
+            // Each attempt may fetch the whole file again, so the backoff doubles after each
+            // failure.
             Ended::Failed(_) => {
                 let timeout = local.timeouts(1);
                 let pause = self.pauses.entry(to).or_insert(timeout / 4);
@@ -224,7 +234,8 @@ impl Announcements {
         }
     }
 
-    /// This node has written a snapshot, which `snapshots` does not know yet.
+    /// Handles a snapshot that this node has just written. Call this before adding it to
+    /// `snapshots`.
     pub(crate) fn on_snapshot_taken(
         &mut self,
         file: SnapshotFile,
@@ -234,17 +245,19 @@ impl Announcements {
         if snapshots.has(file) {
             self.verified = None;
         }
-        // It replaces a damaged file, which is still open.
+        // The new file replaces a corrupt one, which is still held open for a transfer.
         if self.is_announced(file) {
             out.start_job(WorkerJob::Hold { file });
         }
     }
 
     fn is_announced(&self, file: SnapshotFile) -> bool {
-        self.announced.values().any(|it| it.file == file)
+        self.announced
+            .values()
+            .any(|announcement| announcement.file == file)
     }
 
-    /// A transfer of this file has failed. Returns whether to check the file.
+    /// Counts a failed transfer of `file`, and returns whether to verify the file now.
     fn is_suspect(&mut self, file: SnapshotFile) -> bool {
         match &mut self.verified {
             Some((verified, since)) if *verified == file && *since + 1 < VERIFY_EVERY => {
@@ -259,7 +272,7 @@ impl Announcements {
     }
 }
 
-/// The followers that respond, and have all entries of a snapshot.
+/// The responsive followers, other than `to`, that have all entries of the snapshot `file`.
 fn sources_of(file: SnapshotFile, to: NodeId, local: &LocalNode) -> Vec<MemberId> {
     let status = local.core().status();
 
@@ -271,10 +284,14 @@ fn sources_of(file: SnapshotFile, to: NodeId, local: &LocalNode) -> Vec<MemberId
                 .silent_ticks
                 .is_some_and(|ticks| ticks < local.timeouts(1))
     };
-    let sources = status.peers.iter().filter(is_source);
-    let mut sources: Vec<MemberId> = sources.map(|peer| peer.member).collect();
+    let mut sources: Vec<MemberId> = status
+        .peers
+        .iter()
+        .filter(is_source)
+        .map(|peer| peer.member)
+        .collect();
 
-    // Followers that catch up at the same time begin with different ones.
+    // Rotate the list, so that followers that catch up together start with different sources.
     let first = to.0.checked_rem(sources.len() as u64).unwrap_or(0);
     sources.rotate_left(first as usize);
     sources
@@ -306,7 +323,7 @@ mod tests {
         assert!(!announcements.is_suspect(file(2)));
     }
 
-    /// Lets the core ask for a transfer to node 2.
+    /// Starts a snapshot transfer to node 2, and returns a summary of the resulting actions.
     fn begin(announcements: &mut Announcements, local: &mut LocalNode) -> Vec<String> {
         let boot = Boot(1);
         let snapshot = Snapshot {

@@ -1,6 +1,7 @@
-//! Brings a snapshot to a follower that needs compacted entries. The leader only announces it. The
-//! follower [fetches](crate::fetch) the file, and its backend then gets what else it lacks. It
-//! asks other followers first, so that the leader stays free for the clients.
+//! Transfers a snapshot to a follower that needs compacted entries. The leader only announces the
+//! snapshot. The follower [fetches](crate::fetch) the file, and its backend then fetches any other
+//! state that it lacks. The follower asks other followers first, so that the leader stays free for
+//! the clients.
 //!
 //! ```text
 //! leader                       follower
@@ -10,9 +11,10 @@
 //! SnapshotRequest ──────────►  the core's message: install the snapshot
 //! ```
 //!
-//! The core's message is sent only after the follower has reported that the snapshot is durable.
-//! The follower's core gets it only if the content of the file is what the leader says it is. A new
-//! leader continues the transfer, because equal states have equal files and parts.
+//! The leader sends the core's `InstallSnapshot` only after the follower has reported that the
+//! snapshot is durable. The follower passes that message to its core only if the file's content
+//! matches the message. A new leader continues the transfer, because equal states have equal files
+//! and parts.
 
 mod announce;
 mod receive;
@@ -20,5 +22,6 @@ mod receive;
 pub(crate) use announce::Announcements;
 pub(crate) use receive::{Leader, Receiver};
 
-/// After this number of election timeouts without a message, the other side counts as silent.
+/// The number of election timeouts without a message after which the peer in a snapshot transfer
+/// counts as silent.
 const SILENCE_TIMEOUTS: u64 = 4;

@@ -1,8 +1,9 @@
-//! Fetches a snapshot that a leader has announced, or that a repair needs.
+//! The follower's side of a snapshot transfer: fetches a snapshot that a leader has announced, or
+//! that a log repair needs.
 //!
-//! The file gets its name only when the backend has made the rest of the state durable. The next
-//! start may use a snapshot as soon as it has a name, and a node that has acknowledged one counts
-//! as a node that has its state.
+//! The file gets its final name only when the backend has made the rest of the state durable. The
+//! next start may use a snapshot as soon as it has that name, and a node that has acknowledged a
+//! snapshot counts as having its state.
 
 use raft_core::{Index, MemberId, NodeId, Raft, Term};
 use raft_node_machine::wire::SnapshotFile;
@@ -17,35 +18,35 @@ use crate::{IncomingSnapshot, NotReceived, StateOfSnapshot, WorkerJob, Written};
 
 const IN_PROGRESS: &str = "a transfer is in progress";
 
-/// The snapshot that is being fetched.
+/// The state of the incoming snapshot transfer.
 #[derive(Debug)]
 struct Receiving {
     snapshot: IncomingSnapshot,
-    /// The term of the leader that has announced it last.
+    /// The term of the leader that last announced the snapshot.
     term: Term,
     stage: Stage,
     download: Download,
-    /// The number of blocks of the file that are written.
+    /// The number of blocks of the snapshot file that have been written.
     written: u64,
-    /// The progress of the backend.
+    /// The number of steps that the backend has reported while fetching the snapshot's state.
     backend_steps: u64,
     /// When the snapshot was last announced, or there was progress, in ticks since the start.
     active_at: u64,
     replay: Replay,
 }
 
-/// The steps of a transfer, in their order. The first two alternate.
+/// The stages of an incoming snapshot transfer, in order. The first two alternate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Stage {
-    /// It waits for blocks of the file.
+    /// The node waits for blocks of the snapshot file.
     FetchingFile,
-    /// A thread writes this number of them.
+    /// A worker thread writes this number of blocks to the snapshot file.
     Writing(usize),
-    /// The node applies its own log first. That may bring much of the state.
+    /// The node applies its own log first, which may leave much less state to fetch.
     Replaying,
-    /// The backend gets what it lacks.
+    /// The backend fetches the state that the snapshot lists and this node lacks.
     FetchingState,
-    /// A thread makes the file durable.
+    /// A worker thread makes the snapshot file durable.
     Finishing,
 }
 
@@ -53,7 +54,7 @@ enum Stage {
 #[derive(Clone, Copy, Debug)]
 struct Replay {
     applied: Index,
-    /// When `applied` last rose, in ticks since the start.
+    /// When `applied` last advanced, in ticks since the start.
     advanced_at: u64,
 }
 
@@ -69,36 +70,40 @@ impl Replay {
     }
 }
 
-/// The sender of an announcement.
+/// The leader that has announced a snapshot.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Leader {
     pub(crate) member: MemberId,
     pub(crate) term: Term,
 }
 
-/// The end of a transfer that no leader has announced. The caller passes it to the repair.
+/// The result of a snapshot transfer that log repair has started. The caller passes it to the
+/// repair.
 type ForRepair = Result<(), NotReceived>;
 
-/// The transfers to this node, one at a time.
+/// Receives snapshots from other members, one at a time.
 #[derive(Debug, Default)]
 pub(crate) struct Receiver {
     receiving: Option<Receiving>,
-    /// The number of transfers since the start.
+    /// The number of transfers since the start, which is also the id of the newest transfer.
     transfers: u64,
 }
 
 impl Receiver {
     pub(crate) fn receiving(&self) -> Option<&IncomingSnapshot> {
-        self.receiving.as_ref().map(|it| &it.snapshot)
+        self.receiving.as_ref().map(|receiving| &receiving.snapshot)
     }
 
-    /// Whether this is the number of the transfer in progress.
+    /// Whether `transfer` is the id of the transfer in progress.
     pub(crate) fn is_current(&self, transfer: u64) -> bool {
-        self.receiving().is_some_and(|it| it.transfer == transfer)
+        self.receiving()
+            .is_some_and(|snapshot| snapshot.transfer == transfer)
     }
 
     pub(crate) fn download(&mut self) -> Option<&mut Download> {
-        self.receiving.as_mut().map(|it| &mut it.download)
+        self.receiving
+            .as_mut()
+            .map(|receiving| &mut receiving.download)
     }
 
     pub(crate) fn on_announced(
@@ -114,7 +119,8 @@ impl Receiver {
             return;
         };
         let earlier = self.receiving.as_ref();
-        let is_deposed = from.term < local.term() || earlier.is_some_and(|it| from.term < it.term);
+        let is_deposed =
+            from.term < local.term() || earlier.is_some_and(|earlier| from.term < earlier.term);
         if is_deposed {
             return;
         }
@@ -123,7 +129,7 @@ impl Receiver {
             return report_progress(from.member.node, file, SnapshotProgress::Complete, out);
         }
 
-        // The leader comes last, because the clients need it.
+        // The leader is the last source, because it is busy with clients.
         sources.push(from.member);
         let receiving = self.begin_receiving(file, &sources, local, out);
         receiving.snapshot.leader = Some(from.member.node);
@@ -137,7 +143,7 @@ impl Receiver {
         );
     }
 
-    /// Begins to fetch a snapshot for a repair, or continues to.
+    /// Starts or continues to fetch a snapshot for a log repair.
     pub(crate) fn receive_for_repair(
         &mut self,
         file: SnapshotFile,
@@ -150,7 +156,8 @@ impl Receiver {
         receiving.term = Term::ZERO;
     }
 
-    /// Begins to fetch a snapshot instead of any other one, or continues with more sources.
+    /// Starts to fetch the snapshot `file`, and aborts the transfer of any other snapshot. If
+    /// `file` is already being fetched, adds the sources.
     fn begin_receiving(
         &mut self,
         file: SnapshotFile,
@@ -158,7 +165,10 @@ impl Receiver {
         local: &LocalNode,
         out: &mut impl Outbox,
     ) -> &mut Receiving {
-        if self.receiving().is_some_and(|it| it.file != file) {
+        if self
+            .receiving()
+            .is_some_and(|snapshot| snapshot.file != file)
+        {
             self.end_receiving(out);
         }
 
@@ -196,13 +206,13 @@ impl Receiver {
         receiving
     }
 
-    /// Takes the next step, or gives up.
+    /// Advances the transfer to its next stage, or aborts it if it is obsolete or abandoned.
     pub(crate) fn poll(&mut self, local: &LocalNode, out: &mut impl Outbox) -> Option<ForRepair> {
         let receiving = self.receiving.as_mut()?;
         let commit = local.core().commit();
         let is_replaying = receiving.replay.goes_on(commit, local);
 
-        // A repair ends its transfer itself.
+        // Only a leader's transfer times out here. A log repair ends its own transfer.
         let snapshot = &receiving.snapshot;
         let is_idle = local.ticks >= receiving.active_at + 2 * snapshot.timeout_ticks;
         let is_abandoned = is_idle && snapshot.leader.is_some();
@@ -220,7 +230,8 @@ impl Receiver {
     /// Writes the blocks that have arrived. Gives up if no source has the next one.
     fn write_arrived(&mut self, local: &LocalNode, out: &mut impl Outbox) -> Option<ForRepair> {
         let receiving = self.receiving.as_mut().expect(IN_PROGRESS);
-        // The size comes from a peer. An impossible one has no blocks, so nothing would ever arrive.
+        // The file size comes from a peer. An impossible size has no blocks, so nothing would ever
+        // arrive.
         if receiving.download.is_complete() {
             let why = format!("no snapshot has {} bytes", receiving.snapshot.file.bytes);
             return self.conclude(Err(NotReceived::not_stored(why, false)), out);
@@ -243,7 +254,7 @@ impl Receiver {
         None
     }
 
-    /// Passes the result of a job of the [current](Self::is_current) transfer.
+    /// Handles the result of a write job of the [current](Self::is_current_transfer) transfer.
     pub(crate) fn on_written(
         &mut self,
         written: Written,
@@ -285,26 +296,26 @@ impl Receiver {
     /// Whether the file is complete, and the node applies its own log before it goes on.
     pub(crate) fn waits_for_replay(&self) -> bool {
         let receiving = self.receiving.as_ref();
-        receiving.is_some_and(|it| it.stage == Stage::Replaying)
+        receiving.is_some_and(|receiving| receiving.stage == Stage::Replaying)
     }
 
     pub(crate) fn skip_replay(&mut self) {
         self.receiving.as_mut().expect(IN_PROGRESS).stage = Stage::FetchingState;
     }
 
-    /// Whether the next step is that of the backend.
+    /// Whether the transfer waits for the backend to fetch the snapshot's state.
     pub(crate) fn waits_for_state(&self) -> bool {
         let receiving = self.receiving.as_ref();
-        receiving.is_some_and(|it| it.stage == Stage::FetchingState)
+        receiving.is_some_and(|receiving| receiving.stage == Stage::FetchingState)
     }
 
-    /// Whether the backend has got further since its last answer.
+    /// Whether `state` shows that the backend has made progress since its last report.
     pub(crate) fn is_progress(&self, state: &StateOfSnapshot) -> bool {
         let before = self.receiving.as_ref().expect(IN_PROGRESS).backend_steps;
         matches!(state, StateOfSnapshot::Coming(steps) if *steps > before)
     }
 
-    /// Passes an answer of the backend.
+    /// Handles the backend's report on fetching the snapshot's state.
     pub(crate) fn on_state(
         &mut self,
         state: StateOfSnapshot,
@@ -354,7 +365,8 @@ impl Receiver {
 
     /// Whether a snapshot is being fetched that no leader has announced.
     pub(crate) fn is_receiving_for_repair(&self) -> bool {
-        self.receiving().is_some_and(|it| it.leader.is_none())
+        self.receiving()
+            .is_some_and(|snapshot| snapshot.leader.is_none())
     }
 
     pub(crate) fn end_receiving(&mut self, out: &mut impl Outbox) {
@@ -379,7 +391,7 @@ mod tests {
     use super::*;
     use crate::parts::testing::{Actions, file, member, node, sent, summary};
 
-    /// Passes an announcement of node 1.
+    /// Passes a snapshot announcement from node 1, and returns a summary of the resulting actions.
     fn announce(receiver: &mut Receiver, index: u64, term: u64, local: &LocalNode) -> Vec<String> {
         let leader = Leader {
             member: member(1),

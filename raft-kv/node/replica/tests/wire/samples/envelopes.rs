@@ -1,4 +1,4 @@
-//! Messages between members.
+//! Sample messages between members, with their golden bytes.
 
 use super::*;
 
@@ -257,7 +257,7 @@ pub(super) fn fullness_and_reads() -> Vec<Sample> {
                 0900000000000000 01 0800000000000000",
         ),
         (
-            "read response: refused",
+            "read response: rejected",
             envelope(Message::ReadResponse {
                 id: ID,
                 index: None,
@@ -281,7 +281,7 @@ pub(super) fn pings() -> Vec<Sample> {
     vec![
         ("ping", Value::Ping(ping), "010003ac02"),
         (
-            "answer to a ping",
+            "response to a ping",
             Value::Ping(pong),
             "010103ac02010222ad02",
         ),

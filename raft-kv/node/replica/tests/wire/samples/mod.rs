@@ -91,7 +91,7 @@ const ID: RequestId = RequestId {
     number: 9,
 };
 
-/// All samples.
+/// All sample values, with their golden bytes.
 pub(crate) fn samples() -> Vec<Sample> {
     [
         envelopes::votes(),
@@ -110,10 +110,17 @@ pub(crate) fn samples() -> Vec<Sample> {
     .concat()
 }
 
-/// Lists with the shortest elements, and wrong counts.
+/// Hostile encodings: long lists of the shortest elements, and lists with wrong counts.
 pub(crate) fn crafted() -> Vec<Crafted> {
     let samples = samples();
-    let value = |name| samples.iter().find(|it| it.0 == name).unwrap().1.clone();
+    let value = |name| {
+        samples
+            .iter()
+            .find(|sample| sample.0 == name)
+            .unwrap()
+            .1
+            .clone()
+    };
     let bytes = |name| join(&value(name).encode()).to_vec();
     let mut all = Vec::new();
     for count in [1 << 17, (1 << 17) + 1, u32::MAX] {

@@ -1,4 +1,4 @@
-//! Values in data directories, and messages of a snapshot transfer.
+//! Golden bytes of the values in data directories, and of bootstrap, snapshot and fetch messages.
 
 use raft_node_protocol::StateKind;
 

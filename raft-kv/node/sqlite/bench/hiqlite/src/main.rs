@@ -1,4 +1,4 @@
-//! A node of hiqlite. It takes the same arguments as `../src/node.rs`, and answers those of its
+//! A node of hiqlite. It takes the same arguments as `../src/node.rs`, and serves the
 //! requests that the comparison needs.
 
 #[path = "../../src/clients.rs"]
@@ -36,12 +36,12 @@ fn main() -> Result<()> {
     }))?;
 
     for request in std::io::stdin().lines() {
-        println!("{}", runtime.block_on(answer(&client, &request?))?);
+        println!("{}", runtime.block_on(handle_request(&client, &request?))?);
     }
     Ok(())
 }
 
-async fn answer(client: &Client, request: &str) -> Result<String> {
+async fn handle_request(client: &Client, request: &str) -> Result<String> {
     let (name, arguments) = request.split_once(' ').unwrap_or((request, ""));
     match name {
         "ready" => client.wait_until_healthy_db().await,

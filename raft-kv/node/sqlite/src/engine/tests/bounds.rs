@@ -218,7 +218,10 @@ fn an_inconsistent_index_hides_no_damage_of_another_one() {
 
     let file = dir.path().join(MAIN_FILE);
     let mut bytes = fs::read(&file).unwrap();
-    let needle = bytes.windows(6).position(|it| it == b"needle").unwrap();
+    let needle = bytes
+        .windows(6)
+        .position(|window| window == b"needle")
+        .unwrap();
     *bytes.get_mut(needle).unwrap() = b'N';
     fs::write(&file, bytes).unwrap();
 
@@ -229,7 +232,8 @@ fn an_inconsistent_index_hides_no_damage_of_another_one() {
     assert_eq!(failure.unwrap_err().fault, Fault::Damaged);
 }
 
-/// With SQLite 3.55, a lower limit shows as a price. Older versions would lose pages of the index.
+/// With SQLite 3.55, a lower size limit shows as a higher step cost. Older versions would lose
+/// pages of the index.
 #[test]
 fn a_recursion_does_not_limit_the_pages_of_fts5() {
     let (_dir, mut engine) = new_engine();

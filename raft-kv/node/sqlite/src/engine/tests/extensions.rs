@@ -1,15 +1,17 @@
-//! The program's functions and collations, on one node.
+//! Tests of user-defined functions and collations on one node.
 
 use super::*;
 
 fn extensions() -> Extensions {
     Extensions::new()
-        .function("Twice", 1, |it| Ok(2 * it.get::<i64>(0)?))
+        .function("Twice", 1, |context| Ok(2 * context.get::<i64>(0)?))
         .function("lie", 0, |_| {
             Err::<i64, _>(error_with_code(ffi::SQLITE_CORRUPT))
         })
         .function::<i64>("crash", 0, |_| panic!("on purpose"))
-        .function("pow", 2, |it| Ok(it.get::<i64>(0)?.checked_pow(it.get(1)?)))
+        .function("pow", 2, |context| {
+            Ok(context.get::<i64>(0)?.checked_pow(context.get(1)?))
+        })
         .collation("reverse", |one, other| other.cmp(one))
         .collation("crash", |_, _| panic!("on purpose"))
 }
@@ -69,10 +71,12 @@ fn a_panic_is_no_output() {
         let reader = engine.reader().unwrap();
         assert!(
             reader
-                .read(LIMITS, |it| it.prepare(sql)?.exists([]))
+                .read(LIMITS, |connection| connection.prepare(sql)?.exists([]))
                 .is_err()
         );
-        let next = reader.read(LIMITS, |it| it.prepare("SELECT twice(1)")?.exists([]));
+        let next = reader.read(LIMITS, |connection| {
+            connection.prepare("SELECT twice(1)")?.exists([])
+        });
         assert!(next.unwrap().unwrap());
 
         engine.writer.begin().unwrap();

@@ -102,7 +102,7 @@ fn the_step_limit_may_interrupt_a_flush_or_a_merge() {
     for steps_max in [0, 5000, 1_000_000, 20_000, 1_000_000, 60_000, 1_000_000] {
         let insert = command(&format!("INSERT INTO f VALUES ('{words}')"));
         let merge = command("INSERT INTO f (f) VALUES ('optimize')");
-        commands.extend([insert, merge].map(|it| Command { steps_max, ..it }));
+        commands.extend([insert, merge].map(|base| Command { steps_max, ..base }));
     }
 
     let outputs = apply_in_both_ways(&Extensions::new(), &commands);
@@ -183,7 +183,7 @@ fn the_check_of_a_new_statement_affects_neither_changes_nor_the_index() {
 
 #[test]
 fn an_index_that_disagrees_with_its_own_text_is_damage_only_in_utf8() {
-    for (encoding, is_damage) in [("UTF-8", true), ("UTF-16le", false)] {
+    for (encoding, is_corrupt) in [("UTF-8", true), ("UTF-16le", false)] {
         let dir = tempdir().unwrap();
         let file = dir.path().join(MAIN_FILE);
         let connection = rusqlite::Connection::open(&file).unwrap();
@@ -194,9 +194,11 @@ fn an_index_that_disagrees_with_its_own_text_is_damage_only_in_utf8() {
         connection.execute_batch(&script).unwrap();
 
         let reader = crate::reader::Reader::new(file, Extensions::new());
-        let read = reader.read(LIMITS, |it| it.prepare("SELECT x FROM f('a')")?.exists([]));
+        let read = reader.read(LIMITS, |connection| {
+            connection.prepare("SELECT x FROM f('a')")?.exists([])
+        });
 
-        assert_eq!(read.is_err(), is_damage, "{read:?}");
-        assert_eq!(crate::integrity::check(&connection).is_err(), is_damage);
+        assert_eq!(read.is_err(), is_corrupt, "{read:?}");
+        assert_eq!(crate::integrity::check(&connection).is_err(), is_corrupt);
     }
 }

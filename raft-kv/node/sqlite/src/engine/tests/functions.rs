@@ -70,7 +70,7 @@ fn a_kept_time_serves_only_the_same_call_of_the_same_command() {
     let expected = ["2023-11-14", "22:13:20", "2023-11-15", "2023-11-14"];
     assert_eq!(
         execute(&mut engine, select),
-        expected.map(|it| Value::Text(it.into()))
+        expected.map(|text| Value::Text(text.into()))
     );
 }
 
@@ -119,7 +119,7 @@ fn exact_mathematics_works_and_the_rest_is_refused() {
     let found = engine
         .reader()
         .unwrap()
-        .read(LIMITS, |it| it.prepare(query)?.exists([]));
+        .read(LIMITS, |connection| connection.prepare(query)?.exists([]));
     assert!(found.unwrap().unwrap());
 
     // A scan needs them too.

@@ -82,7 +82,10 @@ async fn a_member_that_was_down_fetches_the_result_of_a_migration() {
 async fn a_command_that_no_member_could_apply_stays_out_of_the_log() {
     static OPENED: AtomicUsize = AtomicUsize::new(0);
     let mut cluster = Cluster::new(1);
-    let node = cluster.start(1, |it| start_old(it, &OPENED)).await.unwrap();
+    let node = cluster
+        .start(1, |config| start_old(config, &OPENED))
+        .await
+        .unwrap();
     let unknown = Extensions::new().function("one", 0, |_| Ok(1));
     let enable = Command {
         work: Work::Enable(unknown.names()),

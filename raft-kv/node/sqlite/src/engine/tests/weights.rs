@@ -1,4 +1,4 @@
-//! The prices of long values end harmful statements, and no ordinary ones.
+//! The step costs of long values stop harmful statements, but no ordinary ones.
 
 use super::*;
 
@@ -117,7 +117,7 @@ fn indentation_is_paid_before_it_takes_memory() {
     write(&mut engine, pretty, &[&flat], 100_000_000).unwrap();
 }
 
-/// Otherwise, a later release would reject a write of the log that was acknowledged.
+/// If a step cost rose, a later release could reject an acknowledged write when it replays the log.
 #[test]
 fn the_prices_of_functions_do_not_change() {
     let (_dir, mut engine) = new_engine();
